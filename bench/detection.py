@@ -43,9 +43,11 @@ from usability.detection.classroom import (
 )
 from usability.detection.desk import PackedDesk
 from usability.detection.engine import Plan
+from usability.detection.inbox import Inbox
 from usability.detection.kinds import SEVERITY_RANK, AlertSeverity, SignalFamily
 from usability.detection.observations import Observation, from_metric
 from usability.detection.policy import DEFAULT, REFERENCE, Profile, from_dict, only
+from usability.detection.state import current_desk
 from usability.simulator import KINDS, LESSON_S, ClassSimulator, Struggle
 
 START_MS = 1_760_000_000_000
@@ -202,23 +204,32 @@ def as_stored(observations: list[Observation], name_chars: int | None) -> list[O
     ]
 
 
+def packed_bytes(parts: tuple[PackedDesk | Inbox, ...]) -> int:
+    return sum(
+        len(one.packed) if isinstance(one, Inbox) else len(one.payload) + len(one.record) for one in parts
+    )
+
+
 def largest_sizes(observations: list[Observation]) -> tuple[int, int, int]:
-    """Return the peak bytes of the class in memory, of the class encoded, and of one desk in memory.
+    """Return the peak bytes of the class in memory, of the class encoded, and of one desk with its inbox.
 
     Desks are sampled after every step, because they are largest while observations are waiting in them.
     """
     state, next_sample_ms, in_memory, encoded = classroom.start("bench"), 0, 0, 0
-    largest = PackedDesk(("", ""), b"", is_compressed=False, record=b"")
+    alone = with_inbox = ()
     for now_ms, received in by_step(observations, STEP_MS):
         # Round-trip the observations so that none share a string, as when a worker decodes them.
         fresh = msgspec.msgpack.decode(msgspec.msgpack.encode(received), type=list[Observation])
         state, _ = classroom.step(state, fresh, now_ms=now_ms)
-        largest = max([largest, *state.desks.values()], key=lambda desk: len(desk.payload) + len(desk.record))
+        with_inbox = max(
+            [with_inbox, *((state.desks[key], box) for key, box in state.inboxes.items())], key=packed_bytes
+        )
+        alone = max([alone, *((desk,) for desk in state.desks.values())], key=packed_bytes)
         if now_ms >= next_sample_ms:
             next_sample_ms = now_ms + SAMPLE_EVERY_MS
             in_memory = max(in_memory, size_in_memory(state))
             encoded = max(encoded, len(classroom.encode(state)))
-    return in_memory, encoded, size_in_memory(largest)
+    return in_memory, encoded, max(sum(map(size_in_memory, parts)) for parts in (alone, with_inbox))
 
 
 ANSWERS: dict[str, dict[str, Any]] = {
@@ -374,7 +385,7 @@ def rank_by_episodes(state: ClassroomState) -> list[str]:
 
 def rank_by_idleness(state: ClassroomState) -> list[str]:
     """Rank all students, longest idle first."""
-    students = [desk.unpacked().student for desk in state.desks.values()]
+    students = [current_desk(state, key).student for key in state.desks]
     return [student.student_id for student in sorted(students, key=lambda each: each.last_activity_ms)]
 
 

@@ -19,6 +19,7 @@ from django.db.models import Q, StringAgg, Value
 from gaia_site.database.compiled import Parameter, compiled_once
 from gaia_site.database.plans import without_prepared_statements
 from usability.detection.budget import Controls, Interval, is_quiet
+from usability.detection.detector import NEVER
 from usability.detection.policy import (
     ALERTS_LIMIT,
     DEFAULT,
@@ -28,7 +29,6 @@ from usability.detection.policy import (
     from_dict,
     to_dict,
 )
-from usability.detection.student import NEVER
 from usability.kinds import AlertVerb, ProfileState
 from usability.models import Classroom, DetectorProfile, Enrollment
 from usability.querysets import OLDEST_THAT_COUNTS

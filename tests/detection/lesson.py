@@ -14,6 +14,7 @@ from usability.detection.policy import DEFAULT, Profile
 from usability.detection.practice import NO_NORMS, NO_PRACTICE
 from usability.detection.signals import Signal
 from usability.detection.skill_detector import SkillDetector, Standing
+from usability.detection.state import Draft
 
 START_MS = 1_760_000_000_000
 
@@ -134,3 +135,15 @@ def episode_changes(
         for decision in decisions
         if hasattr(decision, "episode") and family in {None, decision.episode.family}
     ]
+
+
+def comparable(state: ClassroomState) -> ClassroomState:
+    """Return `state` with its desks decoded, and without its inboxes and plans, so that equivalent states are equal."""
+    draft = Draft(state)
+    for key in state.inboxes:
+        draft.close_inbox(key)
+    desks = {key: draft.peek_desk(key) for key in state.desks}
+    for desk in desks.values():
+        desk.student.decode_parts()
+        desk.student.plan = None
+    return msgspec.structs.replace(draft.state, desks=desks)

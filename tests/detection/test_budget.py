@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from tests.detection.lesson import START_MS, Pupil, run
 from usability.detection.budget import Controls, Interval, decide, full, is_quiet
 from usability.detection.classroom import EpisodeEscalated, EpisodeOpened
+from usability.detection.detector import NEVER
 from usability.detection.kinds import AlertSeverity, SignalFamily
 from usability.detection.policy import BudgetPolicy, QuietHours, from_dict
-from usability.detection.student import NEVER
 
 POLICY = BudgetPolicy()
 MONDAY_NOON = int(datetime(2025, 9, 1, 12, 0, tzinfo=UTC).timestamp() * 1000)

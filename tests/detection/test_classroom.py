@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.detection.lesson import START_MS, Pupil, episode_changes, observed, run
+from tests.detection.lesson import START_MS, Pupil, comparable, episode_changes, observed, run
 from usability.detection import class_stuck, classroom, engine, ordering
 from usability.detection.answer_times import times_of
 from usability.detection.budget import Controls, Interval
@@ -24,7 +24,7 @@ from usability.detection.classroom import (
     LeftOut,
     Recovered,
 )
-from usability.detection.detector import COUNTS
+from usability.detection.detector import COUNTS, NEVER
 from usability.detection.detectors.asked_for_help import AskedForHelp
 from usability.detection.explain import explain
 from usability.detection.kinds import SEVERITY_RANK, MetricType, SignalFamily
@@ -33,7 +33,7 @@ from usability.detection.policy import DEFAULT, REFERENCE, from_dict
 from usability.detection.practice import SkillNorm
 from usability.detection.registry import DETECTORS
 from usability.detection.signals import Signal
-from usability.detection.student import NEVER, StudentState
+from usability.detection.student import StudentState
 
 ACCURACY = SignalFamily.ACCURACY
 
@@ -873,7 +873,7 @@ def test_app_health_signal_is_passed_on_and_rating_only_joins_an_open_episode(mo
     assert alone == []
     room = classroom._Room(state, frozenset(), DEFAULT, {}, classroom.Controls())
     room.alerting.emit(state.desks["pupil-1", "maths"].unpacked(), health)
-    assert [type(each) for each in room.decisions] == [AppHealth]
+    assert [type(each) for each in room.draft.decisions] == [AppHealth]
 
 
 # Rebuilding and snapshots
@@ -881,11 +881,10 @@ def test_app_health_signal_is_passed_on_and_rating_only_joins_an_open_episode(mo
 
 def kept(state):
     """Return the state without its timers, which are recomputed from the rest."""
-    desks = {key: desk.unpacked() for key, desk in state.desks.items()}
-    for desk in desks.values():
-        desk.student.decode_parts()
-        desk.student.dues, desk.student.plan = {}, None
-    return msgspec.structs.replace(state, desks=desks)
+    state = comparable(state)
+    for desk in state.desks.values():
+        desk.student.dues = {}
+    return state
 
 
 def test_step_does_not_mutate_its_input_state():

@@ -15,6 +15,7 @@ from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT, times_of, with_time
 from usability.detection.phrases import PHRASES
 from usability.detection.policy import DEFAULT
+from usability.detection.state import current_desk
 from usability.simulator import KINDS
 
 PUPIL_BYTES = 4096
@@ -142,7 +143,7 @@ def test_keystrokes_are_folded_without_decompressing_the_record(monkeypatch):
     after, decisions = classroom.step(state, strokes, now_ms=START_MS + 105_000)
 
     assert decisions == []
-    assert after.desks["pupil-1", "maths"].unpacked().student.watermark_ms == START_MS + 102_000
+    assert current_desk(after, ("pupil-1", "maths")).student.watermark_ms == START_MS + 102_000
 
 
 def test_open_episodes_decompresses_no_record_without_an_episode(monkeypatch):

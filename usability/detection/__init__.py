@@ -45,5 +45,6 @@ interrupts.
 To add a detector, add a file to `detectors/`. The registry, profiles and families need no change.
 
 The state depends only on the observations and the clock. `rebuild(observations, now_ms=...)` gives the same
-state as an uninterrupted fold, however that fold was divided into steps.
+state as an uninterrupted fold, however that fold was divided into steps, except for how much of it still waits
+in an `inbox`. `state.current_desk` reads a desk without that difference.
 """

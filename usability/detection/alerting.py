@@ -10,7 +10,6 @@ from usability.detection.decisions import (
     ClassStuckClosed,
     ClassStuckOpened,
     ClassStuckUpdated,
-    Decision,
     EpisodeClosed,
     EpisodeEscalated,
     EpisodeOpened,
@@ -18,6 +17,7 @@ from usability.detection.decisions import (
     Recovered,
 )
 from usability.detection.desk import Desk
+from usability.detection.detector import NEVER
 from usability.detection.engine import Output, raised_signals
 from usability.detection.episodes import Episode, EpisodeChange
 from usability.detection.kinds import (
@@ -31,7 +31,7 @@ from usability.detection.ordering import REORDER_MS
 from usability.detection.policy import Profile
 from usability.detection.signals import Signal
 from usability.detection.state import Draft, is_in_class
-from usability.detection.student import NEVER, StudentState
+from usability.detection.student import StudentState
 
 ACTIVE_MS = 300_000  # a student counts as active for this long after the last activity
 # An unchanged class card is reported again at this interval, because it may reappear after the teacher
@@ -47,19 +47,12 @@ _DECISIONS: dict[str, type[EpisodeOpened | EpisodeUpdated | EpisodeEscalated]] =
 
 
 class Alerting:
-    """Turns the outputs of students' folds into decisions during one step, and appends them to `decisions`.
+    """Turns the outputs of students' folds into decisions during one step, and appends them to the draft's.
 
     It maintains the draft's budget and class cards, and its record of what has interrupted.
     """
 
-    def __init__(
-        self,
-        draft: Draft,
-        roster: frozenset[str],
-        profile: Profile,
-        controls: Controls,
-        decisions: list[Decision],
-    ) -> None:
+    def __init__(self, draft: Draft, roster: frozenset[str], profile: Profile, controls: Controls) -> None:
         self.draft = draft
         self.state = state = draft.state
         state.told, state.cards = dict(state.told), dict(state.cards)
@@ -67,7 +60,7 @@ class Alerting:
         self.roster = roster
         self.profile = profile
         self.controls = controls
-        self.decisions = decisions
+        self.decisions = draft.decisions
 
     @property
     def budget(self) -> Budget:
@@ -143,10 +136,12 @@ class Alerting:
         """Open a class card on the first of `topics` on which enough students are stuck."""
         if any(topic in self.state.cards for topic in topics):
             return
-        active = self._active_pupils()
-        needed = class_stuck.students_needed(len(active), self.profile.class_stuck)
         for topic in topics:
             students = self._stuck_on(topic)
+            if len(students) < self.profile.class_stuck.minimum:
+                continue
+            active = self._active_pupils()
+            needed = class_stuck.students_needed(len(active), self.profile.class_stuck)
             closed_ms = self.state.cards_closed_ms.get(topic, 0)
             is_cooling = (
                 closed_ms and self.state.clock_ms < closed_ms + self.profile.episodes.cooldown_s * 1000
@@ -180,7 +175,7 @@ class Alerting:
 
     def _skills_of(self, item: Topic, student_id: str) -> list[Topic]:
         """Return the skills that a student's raised signals name together with `item`."""
-        signals = raised_signals(self.draft.read_desk((student_id, item.app_name)).student)
+        signals = raised_signals(self.draft.peek_desk((student_id, item.app_name)).student)
         skills = {signal.skill for signal in signals if signal.item == item.name and signal.skill}
         return [Topic("skill", skill, item.app_name) for skill in sorted(skills)]
 
@@ -246,7 +241,7 @@ class Alerting:
 
     def _stuck_on(self, topic: Topic) -> tuple[str, ...]:
         seen = {
-            key[0]: self.draft.read_desk(key).student.topics_seen_ms
+            key[0]: self.draft.peek_desk(key).student.topics_seen_ms
             for key in self.state.desks
             if key[1] == topic.app_name and is_in_class(key[0], self.roster)
         }
@@ -254,9 +249,11 @@ class Alerting:
 
     def _active_pupils(self) -> set[str]:
         from_ms = self.state.clock_ms - ACTIVE_MS
+        peek, read = self.draft.peek_desk, self.draft.read_desk
         active = {
             key[0]
             for key in self.state.desks
-            if self.draft.read_desk(key).student.last_activity_ms >= from_ms
+            # What waits in an inbox can only make the last activity later.
+            if peek(key).student.last_activity_ms >= from_ms or read(key).student.last_activity_ms >= from_ms
         }
         return active & self.roster if self.roster else active

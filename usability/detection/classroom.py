@@ -2,7 +2,8 @@
 
 The `state` has one `desk` for each student and app, and an *agenda* of when each desk is next due. An
 observation waits at its desk until it is in order (`ordering`), and is then folded by the `engine`. `alerting`
-turns the results into `decisions`. This module drives those parts, and exports what a caller needs of them.
+turns the results into `decisions`. To save time, routine observations wait longer in an `inbox`, and are folded
+in `runs`. This module drives those parts, and exports what a caller needs of them.
 
 `step` advances a clock from one receipt time to the next and then to `now_ms`, and does all work at the
 time it was due. Decisions therefore depend only on the observations and their receipt times, not on how they
@@ -12,13 +13,13 @@ stream passes the receipt time of the last entry it has read as `now_ms`.
 
 import math
 from binascii import crc_hqx
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from operator import attrgetter
 
 import msgspec
 
-from usability.detection import engine, lull, ordering
+from usability.detection import engine, inbox, lull, ordering, runs
 from usability.detection.alerting import Alerting
 from usability.detection.answer_times import ITEMS_A_PUPIL, times_of, usual_ms, with_time
 from usability.detection.budget import Controls, Interval, full
@@ -36,18 +37,20 @@ from usability.detection.decisions import (
     Recovered,
 )
 from usability.detection.desk import Desk, Key
-from usability.detection.detector import is_activity
+from usability.detection.detector import COUNTS, NEVER, is_activity
 from usability.detection.engine import Output, Plan
 from usability.detection.episodes import Episode
+from usability.detection.inbox import Inbox
 from usability.detection.kinds import ANSWER
 from usability.detection.observations import Observation
 from usability.detection.ordering import AT_ONCE_IDS, PENDING_LIMIT, REORDER_MS
 from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, learned
+from usability.detection.registry import AT_ONCE
 from usability.detection.signals import Signal
 from usability.detection.snapshot import decode, encode
-from usability.detection.state import ClassroomState, Draft, add_desk, is_in_class
-from usability.detection.student import NEVER, StudentState
+from usability.detection.state import FIRST_KEY, ClassroomState, Draft, add_desk, is_in_class
+from usability.detection.student import StudentState
 
 __all__ = [
     "AppHealth",
@@ -66,6 +69,7 @@ __all__ = [
     "count_horizons",
     "decode",
     "encode",
+    "first_effect_ms",
     "next_due_ms",
     "open_episodes",
     "rebuild",
@@ -100,11 +104,12 @@ def step(
     counts as enrolled.
     """
     room = _Room(state, roster, profile, app_profiles or {}, controls or Controls())
+    room.close_outdated_inboxes()
     for observation in sorted(observations, key=_receipt_order):
         room.advance_to(observation.received_ms)
         room.receive(observation)
     room.advance_to(now_ms)
-    return room.draft.finish(), room.decisions
+    return room.draft.finish(), room.draft.decisions
 
 
 def rebuild(
@@ -137,13 +142,21 @@ def next_due_ms(state: ClassroomState) -> float:
     return state.agenda[0][0] if state.agenda else math.inf
 
 
+def first_effect_ms(observation: Observation) -> int:
+    """Return the earliest clock time at which a detector can see `observation`, with any profile."""
+    return (
+        observation.received_ms if observation.metric_type in AT_ONCE else ordering.in_order_at(observation)
+    )
+
+
 def count_horizons(state: ClassroomState) -> dict[Key, tuple[int, int]]:
     """Return an event time and a receipt time for each desk, in Unix ms.
 
     `step` would skip a count (`COUNTS`) from before both times as late or duplicate, and not even take it as a
     sign of life. A caller may therefore leave it out.
     """
-    desks = ((key, packed.unpacked()) for key, packed in state.desks.items())
+    draft = Draft(state)
+    desks = ((key, draft.read_desk(key)) for key in state.desks)
     return {key: (desk.student.watermark_ms, desk.seen_ms) for key, desk in desks}
 
 
@@ -192,7 +205,6 @@ class _Room:
         self.roster = roster
         self.profile = profile
         self.controls = controls
-        self.decisions: list[Decision] = []
         self.plans = _Plans(profile, app_profiles)
         # Built on first use. After that, only the students in `draft.touched` are recomputed.
         self.classmates: dict[str, lull.Classmate] = {}
@@ -200,18 +212,24 @@ class _Room:
     @cached_property
     def alerting(self) -> Alerting:
         """Created on first use, because most steps decide nothing."""
-        return Alerting(self.draft, self.roster, self.profile, self.controls, self.decisions)
+        return Alerting(self.draft, self.roster, self.profile, self.controls)
+
+    def close_outdated_inboxes(self) -> None:
+        """Close the inboxes of the desks whose profile has changed, because they may no longer be quiet."""
+        plans = self.plans
+        for key in [key for key, box in self.state.inboxes.items() if box.plan is not plans[key[1]]]:
+            self.draft.close_inbox(key)
 
     def advance_to(self, clock_ms: int) -> None:
         """Run everything that is due up to `clock_ms`, in order."""
-        agenda, state = self.state.agenda, self.state
+        agenda, state, draft = self.state.agenda, self.state, self.draft
         while agenda and agenda[0][0] <= clock_ms:
-            due, key = agenda[0]
-            if due > state.clock_ms:
-                state.clock_ms = due
+            due, key = first = agenda[0]
+            if first > draft.done_before:
+                draft.done_before, state.clock_ms = first, due
             self._catch_up(key, due)
-        if clock_ms > state.clock_ms:
-            state.clock_ms = clock_ms
+        if clock_ms >= state.clock_ms:
+            draft.done_before, state.clock_ms = (clock_ms + 1, FIRST_KEY), clock_ms
 
     def receive(self, observation: Observation) -> None:
         """Buffer an observation at its desk, unless it is late. Types in `plan.at_once` are also folded now."""
@@ -221,24 +239,36 @@ class _Room:
             self.state.late += 1
             return
         key = (observation.student_id, observation.app_name)
+        is_at_once = observation.metric_type in plan.at_once
+        if not is_at_once and self.draft.post(key, observation):
+            return
         if known := self.state.desks.get(key):
             key = known.key
         elif self._free_desk_slot(observation.student_id):
             key = add_desk(self.state, Desk(StudentState(*key)).packed(key))
         else:
             return
+        for other in self._other_desks(key):
+            if other in self.state.inboxes:  # activity there may now have to end an absence here
+                self.draft.close_inbox(other)
         desk = self.draft.edit_desk(key)
         if observation.received_ms > desk.seen_ms:
             desk.seen_ms = observation.received_ms
         if observation.sdk:
             desk.is_page = True
-        if observation.metric_type in plan.at_once:
+        if is_at_once:
             self._receive_at_once(desk, observation, plan)
         if not ordering.buffer(desk, observation):
             self.state.late += 1
         elif len(desk.pending) > PENDING_LIMIT:
             self._fold_next(desk, plan)
         self.draft.schedule(key, desk)
+
+    def _other_desks(self, key: Key) -> Sequence[Key]:
+        """Return the keys of the student's desks in other apps."""
+        student_id, own_app = key
+        app_names = self.state.apps_of[student_id]
+        return [(student_id, name) for name in app_names if name != own_app] if len(app_names) > 1 else ()
 
     def _free_desk_slot(self, student_id: str) -> bool:
         """Make room for another desk of this student, evicting the least recently used one if necessary.
@@ -262,23 +292,17 @@ class _Room:
         try:
             outputs = engine.fold_at_once(desk.student, observation, plan)
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
-            self._leave_out(observation, error)
+            self.draft.decisions.append(LeftOut.of(observation, error))
         else:
             self.alerting.emit(desk, outputs)
-
-    def _leave_out(self, observation: Observation, error: Exception) -> None:
-        self.decisions.append(
-            LeftOut(
-                observation.student_id, observation.app_name, observation.metric_type, type(error).__name__
-            )
-        )
 
     def _catch_up(self, key: Key, clock_ms: int) -> None:
         """Advance one desk to `clock_ms`: fold what is ready, run its timers, and drop it if it has expired."""
         desk, plan = self.draft.edit_desk(key), self.plans[key[1]]
         topics_before = desk.student.topics_seen_ms
         while desk.pending and ordering.settles_at(desk) <= clock_ms:
-            self._fold_next(desk, plan)
+            if not self._fold_runs(key, desk, plan, clock_ms):
+                self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
         if ordering.timers_at(desk) <= clock_ms or student.plan is not plan:
             outputs = self._run_timers(student, horizon_ms, plan)
@@ -290,8 +314,46 @@ class _Room:
         if desk.seen_ms + engine.FORGET_MS <= clock_ms:
             self.alerting.emit(desk, engine.end_day(student, horizon_ms, plan))
             self._expire_desk(key, desk)
-            return
-        self.draft.schedule(key, desk)
+        elif box := self._inbox_for(key, desk, plan):
+            self.draft.open_inbox(key, desk, box)
+        else:
+            self.draft.schedule(key, desk)
+
+    def _fold_runs(self, key: Key, desk: Desk, plan: Plan, clock_ms: int) -> bool:
+        """Fold the counts at the head of the buffer together, if they are quiet. Return whether there were any."""
+        pending, student = desk.pending, desk.student
+        are_several = (
+            len(pending) > 1 and pending[0].metric_type in COUNTS and pending[1].metric_type in COUNTS
+        )
+        if not are_several or student.plan is not plan or not self._is_only_desk_in_use(key):
+            return False
+        counts = runs.take_quiet(desk, clock_ms, quiet_until_ms=engine.quiet_until_ms(student, plan))
+        self.draft.decisions += runs.fold(student, counts)
+        return bool(counts)
+
+    def _inbox_for(self, key: Key, desk: Desk, plan: Plan) -> Inbox | None:
+        """Return an inbox for a desk that has just done its work, or None if it is not quiet or has no room."""
+        pending, student, clock_ms = desk.pending, desk.student, self.state.clock_ms
+        if pending and (len(pending) > inbox.ARRIVALS_MAX or ordering.in_order_at(pending[0]) <= clock_ms):
+            return None
+        due_ms = min(engine.quiet_until_ms(student, plan) + REORDER_MS, desk.seen_ms + engine.FORGET_MS)
+        for observation in pending:
+            if not runs.is_routine(observation, student.session_ids):
+                due_ms = min(due_ms, ordering.in_order_at(observation))
+        if due_ms <= clock_ms:
+            return None
+        box = inbox.empty_inbox(desk, due_ms)
+        return box if box.fits(self.state.desks[key]) and self._is_only_desk_in_use(key) else None
+
+    def _is_only_desk_in_use(self, key: Key) -> bool:
+        """Return whether activity at this desk has no effect on the student's other desks, as long as they get none."""
+        for other_key in self._other_desks(key):
+            if other_key in self.state.inboxes:
+                return False
+            other = self.draft.peek_desk(other_key)
+            if other.pending or engine.is_absence_tracked(other.student):
+                return False
+        return True
 
     def _expire_desk(self, key: Key, desk: Desk) -> None:
         """Drop the desk at the end of a student's day, and add its practice to the class's anonymous norms."""
@@ -315,7 +377,7 @@ class _Room:
         try:
             outputs += engine.fold(student, observation, plan, norms)
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
-            self._leave_out(observation, error)
+            self.draft.decisions.append(LeftOut.of(observation, error))
         if outputs:
             self.alerting.emit(desk, outputs)
         if len(self.state.apps_of[student.student_id]) > 1 and is_activity(observation):
@@ -381,6 +443,8 @@ class _Room:
         )
 
     def _classify_absence(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.AbsenceContext:
+        for key in list(self.state.inboxes):
+            self.draft.read_desk(key)  # which marks it as touched if anything was waiting
         for student_id in self.draft.touched if self.classmates else self.state.apps_of:
             self._update_classmate(student_id)
         self.draft.touched = {absent_id}  # this student's desk is still being changed

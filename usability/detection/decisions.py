@@ -6,6 +6,7 @@ from usability.detection.budget import HeldBack
 from usability.detection.class_stuck import ClassCard
 from usability.detection.episodes import Episode
 from usability.detection.kinds import AlertSeverity
+from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Reason, Signal
 
 
@@ -70,6 +71,13 @@ class LeftOut(msgspec.Struct, frozen=True, tag=True):
     app_name: str
     metric_type: str
     error: str
+
+    @classmethod
+    def of(cls, observation: Observation, error: Exception) -> LeftOut:
+        """Describe the failure without the exception's message, which could quote the observation."""
+        return cls(
+            observation.student_id, observation.app_name, observation.metric_type, type(error).__name__
+        )
 
 
 class ClassStuckOpened(msgspec.Struct, frozen=True, tag=True):

@@ -53,7 +53,7 @@ class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     payload: bytes
     is_compressed: bool  # applies to the payload; the record is always compressed
     record: bytes
-    # The plan that its timers were computed with. It is None in a snapshot, so that they are recomputed.
+    # The plan that its timers were computed with. A snapshot keeps it only for a desk with an inbox.
     plan: Any = None
 
     def unpacked(self) -> Desk:

@@ -1,5 +1,6 @@
 """The detector interface. Each file in `detectors/` implements it once, and the registry finds them."""
 
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 import msgspec
@@ -10,6 +11,7 @@ from usability.detection.signals import Evidence, Reason, Signal, Strength
 
 NO_EVIDENCE = Evidence()
 NOTHING: tuple[Signal, ...] = ()
+NEVER = 1 << 62  # later than any time in Unix ms
 
 # Metric types that clients aggregate into counts and report up to a second after they happened.
 COUNTS: frozenset[str] = frozenset(
@@ -21,6 +23,8 @@ COUNTS: frozenset[str] = frozenset(
         MetricType.CLICK,
     }
 )
+# The frequent metric types that rarely change a signal. Detection folds them late while that is certain.
+ROUTINE: frozenset[str] = COUNTS | {MetricType.NAVIGATION}
 # Metric types that show the student doing something. Pauses, blur and an app's custom types do not.
 ACTIVITY: frozenset[str] = COUNTS | frozenset(
     {
@@ -70,6 +74,9 @@ class Detector[S, P: Params]:
 
     Every raised signal must eventually be cleared, by evidence or by a timer. States are serialised between
     steps and decoded as `State`, so each field must hold exactly its declared type.
+
+    A detector that listens to `ROUTINE` types should have `quiet_on` or `quiet_until_ms`, and for `COUNTS` also
+    `advance_run`. They make detection much faster, and must not change its results.
     """
 
     name: ClassVar[str]
@@ -79,6 +86,8 @@ class Detector[S, P: Params]:
     # Metric types delivered on receipt, without the reordering delay. `advance` must accept them in any
     # order.
     at_once: ClassVar[frozenset[str]] = frozenset()
+    # The `ROUTINE` types that never make it emit a signal or change its timer.
+    quiet_on: ClassVar[frozenset[str]] = frozenset()
     # Whether the detector gets each answer together with the student's practice of its skill; see
     # skill_detector.py.
     follows_practice: ClassVar[bool] = False
@@ -97,6 +106,25 @@ class Detector[S, P: Params]:
     def advance(self, state: S, observation: Observation, params: P) -> tuple[S, tuple[Signal, ...]]:
         """Fold one observation of a type in `listens`."""
         raise NotImplementedError
+
+    def quiet_until_ms(self, state: S, from_ms: int, params: P) -> int:
+        """Return the event time before which `ROUTINE` observations emit no signal, and start no timer that expires.
+
+        The promise covers any of them with a positive value from `from_ms` on, in order, until a timer that is
+        already running expires. `state` has seen nothing later than `from_ms`. By default nothing is promised.
+        """
+        return 0
+
+    def advance_run(self, state: S, run: Sequence[Observation], params: P) -> S:
+        """Return the state that `advance` would reach over a *run* of counts before `quiet_until_ms`.
+
+        A run is not empty, and its counts are positive and have the same item and skill. It may include types
+        that are not in `listens`.
+        """
+        for count in run:
+            if count.metric_type in self.listens:
+                state, _ = self.advance(state, count, params)
+        return state
 
     def due_ms(self, state: S, params: P) -> int | None:
         """Return the event time at which `on_time` is next needed, or None if no timer is running."""

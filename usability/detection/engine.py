@@ -4,14 +4,23 @@ Everything here is in event time. Before each observation, the timers due up to 
 result does not depend on how often a worker polls.
 """
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from functools import lru_cache
 from typing import cast
 
 import msgspec
 
 from usability.detection import class_stuck, episodes, lull, strip
-from usability.detection.detector import ACTIVITY, COUNTS, NOT_COUNTED, OUTCOMES, Detector, Params
+from usability.detection.detector import (
+    ACTIVITY,
+    COUNTS,
+    NEVER,
+    NOT_COUNTED,
+    OUTCOMES,
+    ROUTINE,
+    Detector,
+    Params,
+)
 from usability.detection.detectors.hesitation import REPORTED, Hesitation, without_pauses, without_text
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import ANSWER, BLUR, COMPLETION, SignalFamily
@@ -22,7 +31,7 @@ from usability.detection.registry import DETECTORS, AnyDetector
 from usability.detection.signals import Signal, Strength
 from usability.detection.skill_detector import AnySkillDetector, Standing
 from usability.detection.strip import StripPoint
-from usability.detection.student import COUNT_DETECTORS, FAMILIES, NEVER, StudentState
+from usability.detection.student import COUNT_DETECTORS, FAMILIES, StudentState
 
 FORGET_MS = 7_200_000  # a student's state is dropped after this long without metrics
 SESSIONS_KEPT = 3  # sessions can run concurrently: the page's, its server's, another tab's
@@ -79,6 +88,8 @@ class Plan(msgspec.Struct, frozen=True):
     enabled: tuple[Listener, ...]
     turned_off: dict[str, object]  # the initial state of each disabled detector, by name
     timers: tuple[Listener, ...]
+    of_counts: tuple[Listener, ...]  # the subscribers of any of `COUNTS`
+    of_routine: tuple[Listener, ...]  # those that a `ROUTINE` observation can make emit or start a timer
     left_ms: int
     at_once: frozenset[str]  # the metric types that some detector handles on receipt
 
@@ -107,6 +118,12 @@ def compile_plan(profile: Profile) -> Plan:
             if not params.enabled
         },
         timers=tuple(listener for listener in enabled if listener.has_timer),
+        of_counts=tuple(listener for listener in enabled if listener.name in COUNT_DETECTORS),
+        of_routine=tuple(
+            listener
+            for listener in enabled
+            if (listener.detector.listens & ROUTINE) - listener.detector.quiet_on
+        ),
         left_ms=profile.episodes.left_s * 1000,
         at_once=frozenset(name for name, audience in audiences.items() if audience.at_once),
     )
@@ -192,6 +209,49 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
     return outputs
 
 
+def quiet_until_ms(student: StudentState, plan: Plan) -> int:
+    """Return the event time before which no timer falls due, and routine observations cause no output.
+
+    See `runs.is_routine`. The student's timers must have been computed with `plan`.
+    """
+    from_ms = student.watermark_ms
+    until_ms = min(student.due_ms, from_ms + plan.left_ms)
+    for listener in plan.of_routine:
+        promised_ms = listener.detector.quiet_until_ms(
+            student.state_of(listener.name), from_ms, listener.params
+        )
+        if promised_ms < until_ms:
+            until_ms = promised_ms
+    return until_ms
+
+
+def starts_run(student: StudentState, count: Observation) -> bool:
+    """Return whether a routine count is ordinary activity. If so, all routine counts that follow it are too."""
+    return count.at_ms >= student.trailing_until_ms and count.at_ms >= student.elsewhere_ms
+
+
+def fold_run(student: StudentState, run: Sequence[Observation], plan: Plan) -> None:
+    """Do what `fold` would do for each of a run of routine counts with the same item and skill.
+
+    The first must pass `starts_run`, and all must be before `quiet_until_ms`. If a detector raises an exception,
+    the student is left unchanged.
+    """
+    states, last = student.states, run[-1]
+    advanced = [
+        listener.detector.advance_run(getattr(states, listener.name), run, listener.params)
+        for listener in plan.of_counts
+    ]
+    for listener, after in zip(plan.of_counts, advanced, strict=True):
+        if after is not getattr(states, listener.name):
+            setattr(states, listener.name, after)
+            _schedule_timer(student, listener, after)
+    _add_to_typing(student, run)
+    student.watermark_ms, student.watermark_id = last.at_ms, last.id
+    student.last_activity_ms, student.trailing_until_ms = last.at_ms, 0
+    student.has_left = student.has_own_reason = False
+    student.due_ms = _next_due(student, plan)
+
+
 def fold_at_once(student: StudentState, observation: Observation, plan: Plan) -> list[Output]:
     """Fold an observation into the detectors that handle its type on receipt, without reordering."""
     outputs = [] if student.plan is plan else _switch_plan(student, observation.at_ms, plan)
@@ -254,14 +314,17 @@ def raised_signals(student: StudentState) -> list[Signal]:
 
 def _add_to_strip(student: StudentState, observation: Observation) -> None:
     """Add `observation` to the evidence strip. A typing bin collects keystrokes until the next mark."""
-    before = student.typing
-    if observation.metric_type in strip.STROKES:
-        student.typing = strip.typed(before, observation)
-        if before is not None and before.at_ms != student.typing.at_ms:
-            _buffer_marks(student, observation, before)
+    if observation.metric_type in COUNTS:
+        _add_to_typing(student, (observation,))
     elif mark := strip.mark_of(observation):
-        student.typing = None
+        before, student.typing = student.typing, None
         _buffer_marks(student, observation, before, mark)
+
+
+def _add_to_typing(student: StudentState, counts: Sequence[Observation]) -> None:
+    full_bins, student.typing = strip.typed(student.typing, counts)
+    for full_bin in full_bins:
+        _buffer_marks(student, counts[-1], full_bin)
 
 
 def _buffer_marks(student: StudentState, observation: Observation, *marks: StripPoint | None) -> None:
@@ -269,7 +332,8 @@ def _buffer_marks(student: StudentState, observation: Observation, *marks: Strip
     notes = student.notes
     notes.marks = strip.extended(notes.marks, *marks)
     if observation.metric_type == ANSWER or len(notes.marks) >= MARKS_BUFFERED:
-        student.record.strip, notes.marks = strip.extended(student.record.strip, *notes.marks), ()
+        record = student.record
+        record.strip, notes.marks = strip.extended(record.strip + notes.marks), ()
 
 
 def _switch_plan(student: StudentState, at_ms: int, plan: Plan) -> list[Output]:
@@ -300,7 +364,7 @@ def _schedule_timers(student: StudentState, plan: Plan) -> None:
     """Recompute all of the student's timers."""
     student.dues = {}
     for listener in plan.timers:
-        _schedule_timer(student, listener)
+        _schedule_timer(student, listener, student.state_of(listener.name))
     _schedule_families(student, plan)
     student.due_ms = _next_due(student, plan)
 
@@ -310,8 +374,8 @@ def _next_due(student: StudentState, plan: Plan) -> int:
     return due if due < left_ms else left_ms
 
 
-def _schedule_timer(student: StudentState, listener: Listener) -> None:
-    due = listener.detector.due_ms(student.state_of(listener.name), listener.params)
+def _schedule_timer(student: StudentState, listener: Listener, state: object) -> None:
+    due = listener.detector.due_ms(state, listener.params)
     if due is None:
         student.dues.pop(listener.name, None)
     else:
@@ -333,7 +397,7 @@ def _run_due(
         if student.dues.get(name, NEVER) <= now_ms:
             after, emitted = listener.detector.on_time(student.state_of(name), now_ms, listener.params)
             student.set_state(name, after)
-            _schedule_timer(student, listener)
+            _schedule_timer(student, listener, after)
             signals += emitted
     outputs: list[Output] = []
     policy = plan.profile.episodes
@@ -408,7 +472,7 @@ def _run_skill_detectors(
         before = student.state_of(listener.name)
         after, emitted = detector.advance_practice(before, observation, listener.params, standing)
         student.set_state(listener.name, after)
-        _schedule_timer(student, listener)
+        _schedule_timer(student, listener, after)
         signals += emitted
     return signals
 
@@ -495,7 +559,7 @@ def _store_family(
 
 
 def _subject(student: StudentState, family: SignalFamily, plan: Plan) -> Subject:
-    marks = strip.extended(student.record.strip, *student.notes.marks, student.typing)
+    marks = strip.decoded_marks(strip.extended(student.record.strip + student.notes.marks, student.typing))
     return Subject(student.student_id, student.app_name, family, marks, plan.profile.version)
 
 

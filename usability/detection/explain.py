@@ -20,7 +20,7 @@ from usability.detection.policy import DEFAULT, Profile
 from usability.detection.practice import NO_NORMS, Norms
 from usability.detection.signals import Evidence, Reason
 from usability.detection.skill_detector import AnySkillDetector, Standing
-from usability.detection.state import ClassroomState
+from usability.detection.state import ClassroomState, current_desk
 
 Status = Literal[
     "interrupted",  # an open episode that has interrupted
@@ -61,12 +61,12 @@ def explain(
 ) -> list[Explanation]:
     """Return at least one explanation for a student at `now_ms`, which must be the clock of `state`."""
     explanations: list[Explanation] = []
-    for (student, app_name), desk in sorted(state.desks.items()):
-        if student == student_id:
-            app_profile = (app_profiles or {}).get(app_name, profile)
-            explanations += _explain_desk(
-                state, desk.unpacked(), now_ms, profile, app_profile, controls or Controls()
-            )
+    for app_name in state.apps_of.get(student_id, ()):
+        desk, app_profile = (
+            current_desk(state, (student_id, app_name)),
+            (app_profiles or {}).get(app_name, profile),
+        )
+        explanations += _explain_desk(state, desk, now_ms, profile, app_profile, controls or Controls())
     return explanations or [Explanation("unknown")]
 
 

@@ -70,7 +70,7 @@ def was_folded_at_once(desk: Desk, observation: Observation) -> bool:
 def next_work_ms(desk: Desk) -> int:
     """Return the clock time at which `desk` next has work to do."""
     timers_ms, forget_ms = timers_at(desk), desk.seen_ms + engine.FORGET_MS
-    due = min(forget_ms, timers_ms)
+    due = min(timers_ms, forget_ms)
     if desk.pending and (settles_ms := settles_at(desk)) < due:
         return settles_ms
     return due
@@ -103,5 +103,10 @@ def settles_at(desk: Desk) -> int:
     observation = desk.pending[0]
     if observation.metric_type == HELP_REQUEST and len(desk.pending) <= HELD_MAX and _is_help_ahead(desk):
         return desk.seen_ms + PAGE_GAP_MS
+    return in_order_at(observation)
+
+
+def in_order_at(observation: Observation) -> int:
+    """Return the clock time from which nothing that should be folded before `observation` is expected any more."""
     ordered_ms, gathered_ms = observation.at_ms + REORDER_MS, observation.received_ms + GATHER_MS
-    return max(gathered_ms, ordered_ms)
+    return max(ordered_ms, gathered_ms)

@@ -2,12 +2,17 @@
 
 from binascii import crc32
 from compression import zstd
+from functools import lru_cache
 
 import msgspec
+from msgspec.structs import replace
 
 from usability.detection.class_stuck import ClassCard, Topic
-from usability.detection.desk import PackedDesk
+from usability.detection.desk import Key, PackedDesk
+from usability.detection.engine import PLANS_KEPT, Plan, compile_plan
+from usability.detection.inbox import Inbox
 from usability.detection.phrases import PHRASES
+from usability.detection.policy import from_dict, to_dict
 from usability.detection.registry import DETECTORS
 from usability.detection.state import ClassroomState, add_desk
 
@@ -21,24 +26,30 @@ class _Stored(msgspec.Struct):
     phrases: int
     room: ClassroomState
     desks: list[PackedDesk]
+    inboxes: list[tuple[Key, Inbox]]  # each with an index into `profiles` as its plan
+    profiles: list[bytes]  # in JSON. What waits in an inbox must be folded as it would have been on arrival.
     cards: list[ClassCard]
     cards_closed: list[tuple[Topic, int]]
 
 
 def encode(state: ClassroomState) -> bytes:
     """Serialise the state for a snapshot."""
+    profiles = list(dict.fromkeys(box.plan.profile for box in state.inboxes.values()))
     return msgspec.msgpack.encode(
-        {
-            "format": FORMAT,
-            "detectors": [(detector.name, detector.version) for detector in DETECTORS],
-            "phrases": _PHRASES_CRC,
-            "room": msgspec.structs.replace(
-                state, desks={}, apps_of={}, agenda=[], cards={}, cards_closed_ms={}
-            ),
-            "desks": [msgspec.structs.replace(desk, plan=None) for desk in state.desks.values()],
-            "cards": list(state.cards.values()),
-            "cards_closed": list(state.cards_closed_ms.items()),
-        }
+        _Stored(
+            format=FORMAT,
+            detectors=[(detector.name, detector.version) for detector in DETECTORS],
+            phrases=_PHRASES_CRC,
+            room=replace(state, desks={}, apps_of={}, agenda=[], inboxes={}, cards={}, cards_closed_ms={}),
+            desks=[replace(desk, plan=None) for desk in state.desks.values()],
+            inboxes=[
+                (key, replace(box, plan=profiles.index(box.plan.profile)))
+                for key, box in state.inboxes.items()
+            ],
+            profiles=[msgspec.json.encode(to_dict(profile)) for profile in profiles],
+            cards=list(state.cards.values()),
+            cards_closed=list(state.cards_closed_ms.items()),
+        )
     )
 
 
@@ -52,13 +63,27 @@ def decode(payload: bytes) -> ClassroomState | None:
         detectors = [(detector.name, detector.version) for detector in DETECTORS]
         if (stored.format, stored.detectors, stored.phrases) != (FORMAT, detectors, _PHRASES_CRC):
             return None
-        state = stored.room
+        state, inboxes = stored.room, dict(stored.inboxes)
         for desk in stored.desks:
-            unpacked = desk.unpacked()
-            unpacked.student.decode_parts()  # decode everything now, so that bad data cannot break a later step
-            add_desk(state, desk)
-    except msgspec.DecodeError, zstd.ZstdError:
+            box = inboxes.get(desk.key)
+            box = box and replace(box, plan=_plan_of(stored.profiles[box.plan]))
+            _check(desk, box)
+            add_desk(state, desk, box)
+    except ValueError, LookupError, TypeError, zstd.ZstdError:
         return None
     state.cards = {card.topic: card for card in stored.cards}
     state.cards_closed_ms = dict(stored.cards_closed)
     return state
+
+
+@lru_cache(maxsize=PLANS_KEPT)
+def _plan_of(profile: bytes) -> Plan:
+    return compile_plan(from_dict(msgspec.json.decode(profile)))
+
+
+def _check(packed: PackedDesk, box: Inbox | None) -> None:
+    """Decode everything now, so that bad data raises here and cannot break a later step."""
+    desk = packed.unpacked()
+    desk.student.decode_parts()
+    if box is not None:
+        box.deliver(packed.key, desk)

@@ -5,13 +5,19 @@ from collections.abc import Iterable
 
 import msgspec
 
-from usability.detection import ordering
+from usability.detection import inbox, ordering, runs
 from usability.detection.answer_times import ItemTimes
 from usability.detection.budget import Budget
 from usability.detection.class_stuck import ClassCard, Topic
+from usability.detection.decisions import Decision
 from usability.detection.desk import Desk, Key, PackedDesk
+from usability.detection.detector import NEVER
+from usability.detection.inbox import Inbox
 from usability.detection.kinds import AlertSeverity
+from usability.detection.observations import Observation
 from usability.detection.practice import Norms
+
+FIRST_KEY: Key = ("", "")  # sorts before the key of every desk
 
 
 class ClassroomState(msgspec.Struct):
@@ -22,6 +28,7 @@ class ClassroomState(msgspec.Struct):
     desks: dict[Key, PackedDesk] = {}
     apps_of: dict[str, tuple[str, ...]] = {}  # by student: the apps with a desk, sorted
     agenda: list[tuple[int, Key]] = []  # (due_ms, key) of each desk, sorted
+    inboxes: dict[Key, Inbox] = {}  # of the desks that are quiet; see `current_desk`
     budget: Budget | None = None
     # By id: the open episodes and cards that have interrupted, with their severity at the time.
     told: dict[str, AlertSeverity] = {}
@@ -32,14 +39,16 @@ class ClassroomState(msgspec.Struct):
     item_times: ItemTimes = {}  # contains no student ids
 
 
-def add_desk(state: ClassroomState, desk: PackedDesk) -> Key:
-    """Add `desk` to the desks, the agenda and `apps_of`, and return its key.
+def add_desk(state: ClassroomState, desk: PackedDesk, box: Inbox | None = None) -> Key:
+    """Add `desk` and its inbox to `state`, with their places in the agenda and `apps_of`. Return their key.
 
     `apps_of` is replaced rather than modified, because earlier states share it.
     """
     student_id, app_name = key = desk.key[0], _intern(desk.key[1], (name for _, name in state.desks))
-    state.desks[key] = msgspec.structs.replace(desk, key=key)
-    insort(state.agenda, (desk.unpacked().due_ms, key))
+    state.desks[key] = msgspec.structs.replace(desk, key=key, plan=box and box.plan)
+    if box is not None:
+        state.inboxes[key] = box
+    insort(state.agenda, ((box or desk.unpacked()).due_ms, key))
     app_names = tuple(sorted((*state.apps_of.get(student_id, ()), app_name)))
     state.apps_of = state.apps_of | {student_id: _intern(app_names, state.apps_of.values())}
     return key
@@ -51,57 +60,143 @@ def _intern[T](value: T, known: Iterable[T]) -> T:
 
 
 class Draft:
-    """The mutable copy of a state during one step. Desks are unpacked on first use.
+    """The mutable copy of a state during one step, and the step's decisions. Desks are unpacked on first use.
 
-    Most steps change only the clock, a few desks and the agenda. The other containers are shared with the
-    earlier state, so they must be copied before they are modified.
+    Most steps change only the clock, a few desks, their inboxes and the agenda. The other containers are shared
+    with the earlier state, so they must be copied before they are modified.
     """
 
     def __init__(self, state: ClassroomState) -> None:
-        self.state = msgspec.structs.replace(state, desks=state.desks.copy(), agenda=state.agenda.copy())
+        self.state = msgspec.structs.replace(
+            state, desks=state.desks.copy(), agenda=state.agenda.copy(), inboxes=state.inboxes.copy()
+        )
+        self.decisions: list[Decision] = []
         self.unpacked: dict[Key, Desk] = {}
         self.changed: dict[Key, Desk] = {}  # the unpacked desks that must be repacked
-        # The students whose desks were edited since the caller last reset this.
+        self.posted: list[Key] = []  # the desks whose inboxes have had arrivals
+        # The students whose desks have changed since the caller last reset this.
         self.touched: set[str] = set()
+        # The place in the agenda before which all work is done. An inbox is folded up to here when it is read.
+        self.done_before: tuple[int, Key] = (state.clock_ms + 1, FIRST_KEY)
 
     def finish(self) -> ClassroomState:
-        """Repack the changed desks and return the new state."""
+        """Repack the changed desks and their inboxes, and return the new state."""
+        desks, inboxes = self.state.desks, self.state.inboxes
         for key, desk in self.changed.items():
-            self.state.desks[key] = desk.packed(key)
+            desks[key] = desk.packed(key)
+        for key in [*self.changed, *self.posted]:
+            box = inboxes.get(key)
+            if box is not None:
+                if box.arrivals:
+                    box.pack()
+                if not box.fits(desks[key]):
+                    self._make_room(key)
         return self.state
 
-    def read_desk(self, key: Key) -> Desk:
-        """Return the current desk, for reading only."""
+    def _make_room(self, key: Key) -> None:
+        """Empty an inbox that has outgrown its desk's share of memory, or close it if the desk needs it all."""
+        desks = self.state.desks
+        key = desks[key].key
+        desks[key] = self.read_desk(key).packed(key)
+        if not self.state.inboxes[key].fits(desks[key]):
+            desks[key] = self.close_inbox(key).packed(key)
+
+    def post(self, key: Key, observation: Observation) -> bool:
+        """Put `observation` into the desk's inbox, and return whether there was one that could take it.
+
+        An inbox takes only observations that are in order, and that reach the fold before they can be due.
+        """
+        box, at_ms = self.state.inboxes.get(key), observation.at_ms
+        if (
+            box is None
+            or at_ms < box.latest_ms
+            or (at_ms == box.latest_ms and observation.id <= box.latest_id)
+            or observation.received_ms + ordering.GATHER_MS <= self.state.clock_ms
+        ):
+            return False
+        if box.arrivals is None:
+            box = self.state.inboxes[key] = msgspec.structs.replace(box, arrivals=[observation])
+            self.posted.append(key)
+        elif len(box.arrivals) < inbox.ARRIVALS_MAX:
+            box.arrivals.append(observation)
+        else:
+            return False
+        box.latest_ms, box.latest_id = at_ms, observation.id
+        is_routine = runs.is_routine(observation, box.session_ids)
+        if not is_routine and (due_ms := ordering.in_order_at(observation)) < box.due_ms:
+            self._move(key, box.due_ms, due_ms)
+            box.due_ms = due_ms
+        return True
+
+    def peek_desk(self, key: Key) -> Desk:
+        """Return the desk without regard to its inbox, for reading only what routine observations do not change."""
         desk = self.unpacked.get(key)
         if desk is None:
             desk = self.unpacked[key] = self.state.desks[key].unpacked()
         return desk
 
+    def read_desk(self, key: Key) -> Desk:
+        """Return the current desk, for reading only."""
+        desk, box = self.peek_desk(key), self.state.inboxes.get(key)
+        if box is None or not (box.size or box.arrivals or desk.pending):
+            return desk
+        key = self.state.desks[key].key
+        self.open_inbox(key, self.edit_desk(key), inbox.empty_inbox(desk, box.due_ms))
+        return desk
+
     def edit_desk(self, key: Key) -> Desk:
-        """Return the desk for modification, and mark it to be repacked."""
+        """Return the desk for modification, and close its inbox. Afterwards, `schedule` it or `open_inbox`."""
         self.touched.add(key[0])
         desk = self.changed.get(key)
         if desk is None:
-            desk = self.changed[key] = self.read_desk(key)
+            desk = self.changed[key] = self.peek_desk(key)
+        box = self.state.inboxes.pop(key, None)
+        if box is not None:
+            box.deliver(key, desk)
+            at_ms, first_key = self.done_before
+            # Whatever was due before the inbox itself is quiet.
+            if due := runs.take_quiet(desk, at_ms if key < first_key else at_ms - 1, quiet_until_ms=NEVER):
+                self.decisions += runs.fold(desk.student, due)
+        return desk
+
+    def close_inbox(self, key: Key) -> Desk:
+        """Make a desk that has an inbox fold each observation when it is due, and return the desk."""
+        key = self.state.desks[key].key
+        desk = self.edit_desk(key)
+        self.schedule(key, desk)
         return desk
 
     def schedule(self, key: Key, desk: Desk) -> None:
         """Move an edited desk to its new place in the agenda."""
-        due_ms, agenda = ordering.next_work_ms(desk), self.state.agenda
+        due_ms = ordering.next_work_ms(desk)
         if due_ms != desk.due_ms:
-            del agenda[bisect_left(agenda, (desk.due_ms, key))]
-            insort(agenda, (due_ms, key))
+            self._move(key, desk.due_ms, due_ms)
             desk.due_ms = due_ms
 
+    def open_inbox(self, key: Key, desk: Desk, box: Inbox) -> None:
+        """Give an edited desk an empty inbox, instead of scheduling it."""
+        self.state.inboxes[key] = box
+        self._move(key, desk.due_ms, box.due_ms)
+        desk.due_ms = box.due_ms
+
+    def _move(self, key: Key, from_ms: int, to_ms: int) -> None:
+        agenda = self.state.agenda
+        _, interned = agenda.pop(bisect_left(agenda, (from_ms, key)))
+        insort(agenda, (to_ms, interned))
+
     def remove_desk(self, key: Key) -> None:
-        """Remove a desk that has been read or edited in this step."""
+        """Remove a desk, after folding what was due in its inbox."""
         (student_id, app_name), state = key, self.state
-        state.agenda.remove((self.unpacked.pop(key).due_ms, key))
-        del state.desks[key]
-        self.changed.pop(key, None)
+        state.agenda.remove((self.edit_desk(key).due_ms, key))
+        del state.desks[key], self.unpacked[key], self.changed[key]
         state.apps_of = dict(state.apps_of)
         if others := tuple(name for name in state.apps_of.pop(student_id) if name != app_name):
             state.apps_of[student_id] = others
+
+
+def current_desk(state: ClassroomState, key: Key) -> Desk:
+    """Return a copy of a desk as it is at the state's clock, including what its inbox holds."""
+    return Draft(state).read_desk(key)
 
 
 def is_in_class(student_id: str, roster: frozenset[str]) -> bool:

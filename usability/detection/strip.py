@@ -1,5 +1,6 @@
 """The evidence strip: a timeline of a student's last minutes, small enough to store with an episode."""
 
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Literal
 
@@ -29,6 +30,12 @@ class StripPoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     corrections: int | float = 0
 
 
+type EncodedMarks = tuple[msgspec.Raw, ...]
+"""Marks in MessagePack. Every answer adds to a student's marks, but only a change of an episode reads them."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(StripPoint).decode
+
 _KINDS: dict[str, StripKind] = {
     MetricType.ERROR: "error",
     MetricType.HINT: "hint",
@@ -41,14 +48,23 @@ _KINDS: dict[str, StripKind] = {
 STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
 
 
-def typed(typing: StripPoint | None, observation: Observation) -> StripPoint:
-    """Add `observation` to the 30 s bin `typing`, or start a new bin if that one is over or None."""
-    corrections = observation.value if observation.metric_type == BACKSPACE else 0
-    if typing is None or observation.at_ms >= typing.at_ms + TYPING_BIN_MS:
-        return StripPoint(observation.at_ms, "typing", observation.value, corrections)
-    return StripPoint(
-        typing.at_ms, "typing", typing.value + observation.value, typing.corrections + corrections
-    )
+def typed(
+    typing: StripPoint | None, counts: Iterable[Observation]
+) -> tuple[list[StripPoint], StripPoint | None]:
+    """Add the keystrokes among `counts` to the 30 s bin `typing`. Return the bins that ended, and the open one."""
+    full_bins = []
+    for count in counts:
+        if count.metric_type in STROKES:
+            corrections = count.value if count.metric_type == BACKSPACE else 0
+            if typing is not None and count.at_ms < typing.at_ms + TYPING_BIN_MS:
+                typing = StripPoint(
+                    typing.at_ms, "typing", typing.value + count.value, typing.corrections + corrections
+                )
+                continue
+            if typing is not None:
+                full_bins.append(typing)
+            typing = StripPoint(count.at_ms, "typing", count.value, corrections)
+    return full_bins, typing
 
 
 def mark_of(observation: Observation) -> StripPoint | None:
@@ -64,9 +80,14 @@ def mark_of(observation: Observation) -> StripPoint | None:
     return None
 
 
-def extended(strip: tuple[StripPoint, ...], *marks: StripPoint | None) -> tuple[StripPoint, ...]:
+def extended(strip: EncodedMarks, *marks: StripPoint | None) -> EncodedMarks:
     """Append the `marks` that are not None, keeping only the newest `STRIP_POINTS`."""
-    return (*strip, *filter(None, marks))[-STRIP_POINTS:]
+    return (*strip, *map(msgspec.Raw, map(_encode, filter(None, marks))))[-STRIP_POINTS:]
+
+
+def decoded_marks(strip: EncodedMarks) -> tuple[StripPoint, ...]:
+    """Decode `strip`. Raises `msgspec.DecodeError` if it holds anything but marks."""
+    return tuple(map(_decode, strip))
 
 
 def recent_marks(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:

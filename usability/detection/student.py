@@ -12,16 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from usability.detection.detector import COUNTS
+from usability.detection.detector import COUNTS, NEVER
 from usability.detection.episodes import FamilyState
 from usability.detection.kinds import ANSWER, SignalFamily
 from usability.detection.packing import compressed, decompressed, encoded
 from usability.detection.phrases import PHRASES
 from usability.detection.practice import NO_PRACTICE, Practice
 from usability.detection.registry import DETECTORS
-from usability.detection.strip import StripPoint
+from usability.detection.strip import EncodedMarks, StripPoint, decoded_marks
 
-NEVER = 1 << 62
 FAMILIES = ""  # The key in `dues`, next to the detector names, for the earliest timer of any family.
 # Detector names, grouped by the part that holds their state: StudentState, Record and Notes.
 COUNT_DETECTORS = frozenset(detector.name for detector in DETECTORS if detector.listens & COUNTS)
@@ -54,7 +53,7 @@ class Record(msgspec.Struct, array_like=True, gc=False):
 
     states: AnswerStates = msgspec.field(default_factory=AnswerStates)
     families: dict[SignalFamily, FamilyState] = {}
-    strip: tuple[StripPoint, ...] = ()  # continued in `Notes.marks`
+    strip: EncodedMarks = ()  # continued in `Notes.marks`
     practice: Practice = NO_PRACTICE
     last_episode_ms: int = 0  # when an episode was last open
     timed: tuple[int, ...] = ()  # 16-bit hashes of the items that this student has added a time to
@@ -65,7 +64,7 @@ class Notes(msgspec.Struct, array_like=True, gc=False):
     """The state that changes between answers, such as on a hint, a completion or a page turn."""
 
     states: OtherStates = msgspec.field(default_factory=OtherStates)
-    marks: tuple[StripPoint, ...] = ()  # the newest strip marks, followed only by `StudentState.typing`
+    marks: EncodedMarks = ()  # the newest strip marks, followed only by `StudentState.typing`
     outcome_watermarks: dict[str, tuple[int, str]] = {}  # by metric type
 
 
@@ -107,17 +106,14 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def record(self) -> Record:
-        """The mutable record, decoded on first access.
-
-        Unpacking and repacking it takes as long as folding four observations.
-        """
+        """The mutable record, decompressed and decoded on first access."""
         if isinstance(self.kept_record, bytes):
             self.kept_record = _RECORD.decode(decompressed(self.kept_record, dictionary=PHRASES))
         return self.kept_record
 
     def decode_parts(self) -> None:
         """Decode the notes and record now. Raises `msgspec.DecodeError` or `zstd.ZstdError` if they are invalid."""
-        self.kept_notes, self.kept_record = self.notes, self.record
+        decoded_marks(self.record.strip + self.notes.marks)
 
     def encode_parts(self) -> bytes:
         """Encode the notes and record if they are decoded, and return the compressed record."""

@@ -6,11 +6,12 @@ Source: the lenient, moderate and strict settings (60, 30, 15 s) of GoGuardian's
 is low because a student may have good reasons to work in another window.
 """
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
 
-from usability.detection.detector import ACTIVITY, NOTHING, Detector, Params, is_activity
+from usability.detection.detector import ACTIVITY, NEVER, NOTHING, Detector, Params, is_activity
 from usability.detection.kinds import BLUR, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
@@ -50,6 +51,12 @@ class Away(Detector[AwayState, AwayParams]):
         if not 0 < state.since_ms <= observation.at_ms or not is_activity(observation):
             return state, NOTHING
         return AwayState(), (self.cleared(observation.at_ms),) if state.said_ms else NOTHING
+
+    def quiet_until_ms(self, state: AwayState, from_ms: int, params: AwayParams) -> int:
+        return 0 if state.said_ms else NEVER
+
+    def advance_run(self, state: AwayState, run: Sequence[Observation], params: AwayParams) -> AwayState:
+        return self.advance(state, run[-1], params)[0]
 
     def near(self, state: AwayState, now_ms: int, params: AwayParams) -> Evidence:
         away_s = (now_ms - state.since_ms) // 1000 if state.since_ms else 0

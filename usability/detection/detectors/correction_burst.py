@@ -11,6 +11,7 @@ Source: our measurement on 323 classroom writing sessions (4.3 alerts per class 
 transform stabilises the variance of a binomial share (Anscombe 1948).
 """
 
+from collections.abc import Sequence
 from math import asin, sin, sqrt
 from typing import Annotated
 
@@ -76,20 +77,33 @@ class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
         if observation.value <= 0:
             return state, NOTHING
         state, signals = self._close_bin(state, observation.at_ms, params)
-        is_correction = observation.metric_type == BACKSPACE
-        strokes = state.strokes + observation.value
-        return (
-            msgspec.structs.replace(
-                state,
-                bin_ms=state.bin_ms or observation.at_ms,
-                strokes=strokes,
-                corrections=state.corrections + (observation.value if is_correction else 0.0),
-                ids=with_evidence_id(state.ids, observation.id) if is_correction else state.ids,
-                last_ms=observation.at_ms if strokes >= params.bin_strokes else state.last_ms,
-                item=observation.item or state.item,
-                skill=observation.skill or state.skill,
-            ),
-            signals,
+        return self.advance_run(state, (observation,), params), signals
+
+    def quiet_until_ms(self, state: CorrectionBurstState, from_ms: int, params: CorrectionBurstParams) -> int:
+        return from_ms + params.bin_s * 1000
+
+    def advance_run(
+        self, state: CorrectionBurstState, run: Sequence[Observation], params: CorrectionBurstParams
+    ) -> CorrectionBurstState:
+        """Add the run's strokes to the open bin, or open one."""
+        typed = [count for count in run if count.metric_type in self.listens]
+        if not typed:
+            return state
+        strokes, corrections, ids, last = state.strokes, state.corrections, state.ids, typed[-1]
+        for count in typed:
+            strokes += count.value
+            if count.metric_type == BACKSPACE:
+                corrections += count.value
+                ids = with_evidence_id(ids, count.id)
+        return msgspec.structs.replace(
+            state,
+            bin_ms=state.bin_ms or typed[0].at_ms,
+            strokes=strokes,
+            corrections=corrections,
+            ids=ids,
+            last_ms=last.at_ms if strokes >= params.bin_strokes else state.last_ms,
+            item=last.item or state.item,
+            skill=last.skill or state.skill,
         )
 
     def near(self, state: CorrectionBurstState, now_ms: int, params: CorrectionBurstParams) -> Evidence:

@@ -21,6 +21,7 @@ Source: 30 s is the reference engine's threshold. Of the writing sessions we mea
 pause and students average 17 an hour, so a single pause under `long_s` is only listed and never interrupts.
 """
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
@@ -146,6 +147,20 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         if has_succeeded or (state.pauses and typed >= params.text_strokes):
             return self._reset(state, observation.at_ms)
         return state, signals
+
+    def quiet_until_ms(self, state: HesitationState, from_ms: int, params: HesitationParams) -> int:
+        if state.since_ms:
+            return 0
+        return (state.last_ms if state.is_open else from_ms) + params.pause_s * 1000
+
+    def advance_run(
+        self, state: HesitationState, run: Sequence[Observation], params: HesitationParams
+    ) -> HesitationState:
+        """No gap in a run is a pause, so only the strokes of the counts before the last one matter."""
+        strokes = sum([int(count.value) for count in run[:-1] if count.metric_type in STROKES])
+        if strokes:
+            state = msgspec.structs.replace(state, typed=min(params.text_strokes, state.typed + strokes))
+        return self.advance(state, run[-1], params)[0]
 
     def near(self, state: HesitationState, now_ms: int, params: HesitationParams) -> Evidence:
         from_ms = now_ms - params.window_s * 1000

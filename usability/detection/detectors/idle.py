@@ -11,6 +11,7 @@ not predict grades (AUC 0.45). A student writing a text stops for two minutes tw
 minutes once in four hours.
 """
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
@@ -67,6 +68,12 @@ class Idle(Detector[IdleState, IdleParams]):
             is_after_wrong=kind == ANSWER and not observation.correct,
         )
         return after, (self.cleared(observation.at_ms),) if state.said_ms else NOTHING
+
+    def quiet_until_ms(self, state: IdleState, from_ms: int, params: IdleParams) -> int:
+        return 0 if state.said_ms else from_ms + params.warn_s * 1000
+
+    def advance_run(self, state: IdleState, run: Sequence[Observation], params: IdleParams) -> IdleState:
+        return self.advance(state, run[-1], params)[0]
 
     def near(self, state: IdleState, now_ms: int, params: IdleParams) -> Evidence:
         idle_s = (now_ms - state.last_ms) // 1000 if state.is_open else 0

@@ -61,6 +61,7 @@ class PaceDrop(Detector[PaceDropState, PaceDropParams]):
     version = 4
     family = SignalFamily.PACE
     listens = LISTENS
+    quiet_on = frozenset({MetricType.NAVIGATION})
     State = PaceDropState
     Params = PaceDropParams
 

@@ -57,6 +57,7 @@ class Shift(Detector[ShiftState, ShiftParams]):
     version = 2
     family = SignalFamily.PACE
     listens = LISTENS
+    quiet_on = frozenset({MetricType.NAVIGATION})
     State = ShiftState
     Params = ShiftParams
 
