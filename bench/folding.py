@@ -32,6 +32,7 @@ from typing import Any, NamedTuple
 import django
 import msgspec
 import psutil
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.utils import timezone
 from prometheus_client import REGISTRY
@@ -45,6 +46,7 @@ from bench.system import running_system
 from gaia_site.runtime import tune_gc
 from usability.simulator import ClassSimulator
 lazy from usability.management.commands.usability_worker import REST_S
+lazy from usability.worker.intake import waiting_count
 lazy from usability.worker.loop import Worker
 
 APP = "simulated-maths"
@@ -61,7 +63,7 @@ CATCHES_UP_MAX_S = 600.0
 
 
 class Sample(NamedTuple):
-    """One measured interval: its wall time, the CPU time used, and the observations read."""
+    """One measured interval: its wall time, the CPU time used, and the observations folded."""
 
     lasted_s: float
     used_s: float
@@ -110,11 +112,13 @@ def pupils_at_work(demo: dict[str, Any], classes: dict[str, list[str]]) -> Gener
         pupils.kill()
 
 
-def observations_read() -> float:
-    return sum(
+def observations_folded(worker: Worker) -> float:
+    """Return how many rows the worker has read, without those that are still waiting in it."""
+    read = sum(
         REGISTRY.get_sample_value("gaia_detection_rows_total", {"source": source}) or 0
         for source in ("stream", "rows")
     )
+    return read - waiting_count(worker.rooms.values())
 
 
 def work(worker: Worker, seconds: float) -> None:
@@ -127,12 +131,12 @@ def work(worker: Worker, seconds: float) -> None:
 
 def sample_worker(worker: Worker) -> Sample:
     """Run the worker for `SAMPLE_S` and return the measurements."""
-    read, used_s, began_s = observations_read(), time.process_time(), time.monotonic()
+    folded, used_s, began_s = observations_folded(worker), time.process_time(), time.monotonic()
     work(worker, SAMPLE_S)
     return Sample(
         lasted_s=time.monotonic() - began_s,
         used_s=time.process_time() - used_s,
-        observations=observations_read() - read,
+        observations=observations_folded(worker) - folded,
     )
 
 
@@ -145,7 +149,7 @@ def memory_of(worker: Worker) -> MemoryUse:
     return MemoryUse(
         state_bytes=size_in_memory([room.state for room in worker.rooms.values()]),
         all_bytes=size_in_memory(worker),
-        waiting=sum(len(room.waiting) for room in worker.rooms.values()),
+        waiting=waiting_count(worker.rooms.values()),
     )
 
 
@@ -211,7 +215,8 @@ def main() -> None:
         classes = new_classes(system.run_file()["database_url"], options.classes, is_in_use=options.in_use)
         os.environ.update(GAIA_DATA_DIR=str(system.data), DJANGO_SETTINGS_MODULE="gaia_site.settings")
         with pupils_at_work(demo, classes):
-            measure(options)
+            # As in `usability_worker`, hints go through a lasting event loop, which keeps its Redis connection.
+            asyncio.run(sync_to_async(measure, thread_sensitive=False)(options))
 
 
 if __name__ == "__main__":
