@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from bench import detection as bench
-from tests.detection.lesson import START_MS, Pupil, run
+from tests.detection.lesson import START_MS, Pupil, comparable, run
 from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT, times_of, with_time
 from usability.detection.phrases import PHRASES
@@ -93,13 +93,13 @@ def test_packing_state_between_steps_does_not_change_decisions(lesson):
 
 def test_compressed_desk_unpacks_unchanged(monkeypatch):
     pupil = Pupil().answers("---").does(60, "keypress")
-    (usual,) = run(pupil, until_s=60)[0].desks.values()
+    usual, _ = run(pupil, until_s=60)
     monkeypatch.setattr("usability.detection.desk.LARGE_BYTES", 0)
 
-    (large,) = run(pupil, until_s=60)[0].desks.values()
+    large, _ = run(pupil, until_s=60)
 
-    assert (usual.is_compressed, large.is_compressed) == (False, True)
-    assert large.unpacked() == usual.unpacked()
+    assert [desk.is_compressed for state in (usual, large) for desk in state.desks.values()] == [False, True]
+    assert comparable(large) == comparable(usual)
 
 
 def test_desk_compressed_against_its_record_unpacks_unchanged(crowded, monkeypatch):

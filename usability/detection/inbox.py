@@ -73,8 +73,12 @@ class Inbox(msgspec.Struct, gc=False):
         desk.due_ms = self.due_ms
 
     def fits(self, desk: PackedDesk) -> bool:
-        """Return whether `desk` and this inbox are within their share of memory."""
-        return len(desk.payload) + len(desk.record) + (len(self.packed) or USEFUL_BYTES) <= WITH_DESK_BYTES
+        """Return whether `desk` and this inbox are within their share of memory.
+
+        A compressed desk has none to spare: its open episodes also take room in the class's own state.
+        """
+        size = len(desk.payload) + len(desk.record) + (len(self.packed) or USEFUL_BYTES)
+        return size <= WITH_DESK_BYTES and not desk.is_compressed
 
 
 def empty_inbox(desk: Desk, due_ms: int) -> Inbox:
