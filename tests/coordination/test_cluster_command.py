@@ -380,6 +380,18 @@ def fake_status(live_node, monkeypatch):
     return set_status
 
 
+@pytest.mark.parametrize("other_id", ["theirs", ""], ids=["of another cluster", "that has yet to join"])
+def test_status_is_unhealthy_only_if_a_node_names_another_cluster(live_node, monkeypatch, other_id):
+    ours = node_client().status() | {"stuck_s": 0.0}
+    other = ours | {"role": "follower", "cluster_id": other_id}
+    monkeypatch.setattr(node_client(), "statuses", lambda: {"ours": ours, "other": other})
+
+    (status,) = run_cluster_command("status")
+
+    assert status["healthy"] == (not other_id)
+    assert ("different clusters" in status["trouble"]) == bool(other_id)
+
+
 def test_snapshot_fails_if_a_member_does_not_confirm_it(fake_status, monkeypatch):
     monkeypatch.setattr(node_client(), "snapshot", lambda: [{"node_id": "n0", "applied_index": 7}])
     fake_status("leader")
