@@ -146,4 +146,4 @@ def comparable(state: ClassroomState) -> ClassroomState:
     for desk in desks.values():
         desk.student.decode_parts()
         desk.student.plan = None
-    return msgspec.structs.replace(draft.state, desks=desks)
+    return msgspec.structs.replace(draft.state, desks=desks, inbox_plans={})

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.detection.lesson import START_MS, Pupil, comparable, observed, run
 from usability.detection import classroom, engine, inbox, lull
 from usability.detection.budget import Controls, Interval
-from usability.detection.classroom import LeftOut
+from usability.detection.classroom import ClassStuckOpened, LeftOut
 from usability.detection.desk import Desk
 from usability.detection.detector import COUNTS, Detector, Params
 from usability.detection.observations import Observation
@@ -130,9 +130,11 @@ def history(steps, rng: random.Random) -> list[object]:
         for now_ms, received in steps:
             policy = erratic_policy(rng) if now_ms in changes_ms else policy
             state = classroom.decode(classroom.encode(state)) if now_ms in restarts_ms else state
+            earlier, snapshot = state, now_ms in looks_ms and classroom.encode(state)
             state, decisions = classroom.step(state, received, now_ms=now_ms, **policy)
             seen.append(msgspec.json.encode(decisions))
-            if now_ms in looks_ms:
+            if snapshot:
+                assert classroom.encode(earlier) == snapshot, "a step must not modify the earlier state"
                 seen.append(comparable(state))
     return seen
 
@@ -257,7 +259,7 @@ def test_inbox_returns_every_field_of_its_observations():
     full = Observation(
         "2", *KEY, "answer", 0.5, 11, 21, "s", "i", "k", "e", True, False, True, 1, 2, 3, True, 4.5, "v"
     )
-    box, desk = inbox.Inbox(None, (), 0, 0, ""), Desk(StudentState(*KEY))
+    box, desk = inbox.Inbox((), 0, 0, ""), Desk(StudentState(*KEY))
     assert all(getattr(full, field.name) != field.default for field in msgspec.structs.fields(Observation))
 
     for arrivals in ([plain, plain], [plain, full], [full, plain]):
@@ -269,13 +271,48 @@ def test_inbox_returns_every_field_of_its_observations():
     assert (desk.seen_ms, desk.is_page) == (21, True)
 
 
-@pytest.mark.parametrize("damage", [{"packed": b"nonsense"}, {"size": 1}, {"plan": 7}, {"plan": None}])
-def test_snapshot_with_an_unreadable_inbox_is_refused(damage):
+@pytest.mark.parametrize(
+    ("of_inbox", "of_snapshot"),
+    [
+        ({"packed": b"nonsense"}, {}),
+        ({"size": 1}, {}),
+        ({}, {"inbox_profiles": {}}),
+        ({}, {"inbox_profiles": {"maths": b'{"late_s": 0}'}}),
+    ],
+)
+def test_snapshot_with_an_unreadable_inbox_is_refused(of_inbox, of_snapshot):
     *_, (state, _) = stepped(typist(range(10)), until_s=10)
     stored = msgspec.msgpack.decode(classroom.encode(state))
-    stored["inboxes"][0][1] |= damage
+    stored["inboxes"][0][1] |= of_inbox
 
-    assert classroom.decode(msgspec.msgpack.encode(stored)) is None
+    assert classroom.decode(msgspec.msgpack.encode(stored | of_snapshot)) is None
+
+
+def test_plan_of_an_app_is_forgotten_with_its_last_desk():
+    state, _ = run(typist(range(10)), until_s=10)
+
+    after, _ = classroom.step(state, [], now_ms=START_MS + 8_000_000)
+
+    assert (list(state.inbox_plans), after.inbox_plans) == (["maths"], {})
+
+
+def test_pupil_whose_only_activity_waits_in_an_inbox_counts_as_active_on_a_class_card():
+    stuck = [Pupil(f"stuck-{number}").answers("---", from_s=100, every_s=3, item="7") for number in range(4)]
+    arriving = Pupil().does(118, "custom").does(120, "keypress")
+
+    _, decisions = run(*stuck, arriving, until_s=140)
+
+    (card,) = (one.card for one in decisions if isinstance(one, ClassStuckOpened))
+    assert card.active_pupils == 5
+
+
+def test_observations_that_reach_the_fold_after_they_were_due_are_still_reordered():
+    state, _ = run(typist(range(5)), until_s=20)
+    tardy = Pupil().does(10.5, "keypress").does(10, "click", delay_s=0.6).observations
+
+    after, _ = classroom.step(state, tardy, now_ms=START_MS + 21_000)
+
+    assert after.late == 0
 
 
 def test_detector_that_promises_nothing_and_has_no_fold_of_runs_still_sees_every_count():

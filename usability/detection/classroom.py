@@ -46,7 +46,6 @@ from usability.detection.observations import Observation
 from usability.detection.ordering import AT_ONCE_IDS, PENDING_LIMIT, REORDER_MS
 from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, learned
-from usability.detection.registry import AT_ONCE
 from usability.detection.signals import Signal
 from usability.detection.snapshot import decode, encode
 from usability.detection.state import FIRST_KEY, ClassroomState, Draft, add_desk, is_in_class
@@ -69,7 +68,6 @@ __all__ = [
     "count_horizons",
     "decode",
     "encode",
-    "first_effect_ms",
     "next_due_ms",
     "open_episodes",
     "rebuild",
@@ -142,13 +140,6 @@ def next_due_ms(state: ClassroomState) -> float:
     return state.agenda[0][0] if state.agenda else math.inf
 
 
-def first_effect_ms(observation: Observation) -> int:
-    """Return the earliest clock time at which a detector can see `observation`, with any profile."""
-    return (
-        observation.received_ms if observation.metric_type in AT_ONCE else ordering.in_order_at(observation)
-    )
-
-
 def count_horizons(state: ClassroomState) -> dict[Key, tuple[int, int]]:
     """Return an event time and a receipt time for each desk, in Unix ms.
 
@@ -216,15 +207,15 @@ class _Room:
 
     def close_outdated_inboxes(self) -> None:
         """Close the inboxes of the desks whose profile has changed, because they may no longer be quiet."""
-        plans = self.plans
-        for key in [key for key, box in self.state.inboxes.items() if box.plan is not plans[key[1]]]:
-            self.draft.close_inbox(key)
+        for app_name, plan in self.state.inbox_plans.items():
+            if plan is not self.plans[app_name]:
+                self.draft.close_inboxes_of(app_name)
 
     def advance_to(self, clock_ms: int) -> None:
         """Run everything that is due up to `clock_ms`, in order."""
-        agenda, state, draft = self.state.agenda, self.state, self.draft
-        while agenda and agenda[0][0] <= clock_ms:
-            due, key = first = agenda[0]
+        state, draft = self.state, self.draft
+        while state.agenda and state.agenda[0][0] <= clock_ms:
+            due, key = first = state.agenda[0]
             if first > draft.done_before:
                 draft.done_before, state.clock_ms = first, due
             self._catch_up(key, due)
@@ -334,12 +325,15 @@ class _Room:
     def _inbox_for(self, key: Key, desk: Desk, plan: Plan) -> Inbox | None:
         """Return an inbox for a desk that has just done its work, or None if it is not quiet or has no room."""
         pending, student, clock_ms = desk.pending, desk.student, self.state.clock_ms
-        if pending and (len(pending) > inbox.ARRIVALS_MAX or ordering.in_order_at(pending[0]) <= clock_ms):
+        if pending and (len(pending) > inbox.PENDING_MAX or ordering.in_order_at(pending[0]) <= clock_ms):
             return None
-        due_ms = min(engine.quiet_until_ms(student, plan) + REORDER_MS, desk.seen_ms + engine.FORGET_MS)
-        for observation in pending:
-            if not runs.is_routine(observation, student.session_ids):
-                due_ms = min(due_ms, ordering.in_order_at(observation))
+        first_other = next((one for one in pending if not runs.is_routine(one, student.session_ids)), None)
+        if pending and first_other is pending[0]:  # the desk is due again within a second
+            return None
+        due_ms = min(
+            engine.quiet_until_ms(student, plan) + REORDER_MS,
+            ordering.in_order_at(first_other) if first_other else desk.seen_ms + engine.FORGET_MS,
+        )
         if due_ms <= clock_ms:
             return None
         box = inbox.empty_inbox(desk, due_ms)

@@ -9,7 +9,6 @@ This only saves work. Whoever reads the desk finds it as if each observation had
 """
 
 from operator import attrgetter
-from typing import Any
 
 import msgspec
 from msgspec.structs import astuple
@@ -19,6 +18,8 @@ from usability.detection.observations import Observation
 
 # The most observations that an inbox takes in one step. A flood goes to the reorder buffer, which has its own limit.
 ARRIVALS_MAX = 256
+# A desk with more observations than this in its reorder buffer is flooded, and too large for an inbox.
+PENDING_MAX = 16
 # What a desk and its inbox may take together. The rest of 4 KiB is for their objects and the class's own state.
 WITH_DESK_BYTES = 3200
 USEFUL_BYTES = 400  # A desk with less room than this, about four counts, has no inbox.
@@ -40,7 +41,6 @@ class Inbox(msgspec.Struct, gc=False):
     Earlier states share an inbox, so a step may only modify its own copy.
     """
 
-    plan: Any  # the plan under which the desk is quiet
     session_ids: tuple[str, ...]
     due_ms: int  # the desk's place in the agenda
     latest_ms: int  # (latest_ms, latest_id): the desk's latest observation, including those in here
@@ -87,7 +87,7 @@ def empty_inbox(desk: Desk, due_ms: int) -> Inbox:
     latest = student.watermark_ms, student.watermark_id
     if desk.pending:
         latest = max(latest, (desk.pending[-1].at_ms, desk.pending[-1].id))
-    return Inbox(student.plan, student.session_ids, due_ms, *latest)
+    return Inbox(student.session_ids, due_ms, *latest)
 
 
 def _unpacked(key: Key, size: int, packed: bytes) -> list[Observation]:

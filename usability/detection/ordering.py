@@ -70,7 +70,7 @@ def was_folded_at_once(desk: Desk, observation: Observation) -> bool:
 def next_work_ms(desk: Desk) -> int:
     """Return the clock time at which `desk` next has work to do."""
     timers_ms, forget_ms = timers_at(desk), desk.seen_ms + engine.FORGET_MS
-    due = min(timers_ms, forget_ms)
+    due = min(forget_ms, timers_ms)
     if desk.pending and (settles_ms := settles_at(desk)) < due:
         return settles_ms
     return due
@@ -109,4 +109,4 @@ def settles_at(desk: Desk) -> int:
 def in_order_at(observation: Observation) -> int:
     """Return the clock time from which nothing that should be folded before `observation` is expected any more."""
     ordered_ms, gathered_ms = observation.at_ms + REORDER_MS, observation.received_ms + GATHER_MS
-    return max(ordered_ms, gathered_ms)
+    return max(gathered_ms, ordered_ms)

@@ -17,4 +17,3 @@ def _discover() -> tuple[AnyDetector, ...]:
 
 DETECTORS: tuple[AnyDetector, ...] = _discover()
 BY_NAME: dict[str, AnyDetector] = {detector.name: detector for detector in DETECTORS}
-AT_ONCE: frozenset[str] = frozenset(name for detector in DETECTORS for name in detector.at_once)

@@ -31,8 +31,9 @@ def take_quiet(desk: Desk, clock_ms: int, *, quiet_until_ms: int) -> list[Observ
         if not (is_due and observation.at_ms < quiet_until_ms and is_routine(observation, session_ids)):
             break
         taken += 1
-    desk.pending = pending[taken:]
-    return pending[:taken]
+    quiet = pending[:taken]
+    del pending[:taken]
+    return quiet
 
 
 def fold(student: StudentState, quiet: list[Observation]) -> list[LeftOut]:

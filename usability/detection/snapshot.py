@@ -26,27 +26,37 @@ class _Stored(msgspec.Struct):
     phrases: int
     room: ClassroomState
     desks: list[PackedDesk]
-    inboxes: list[tuple[Key, Inbox]]  # each with an index into `profiles` as its plan
-    profiles: list[bytes]  # in JSON. What waits in an inbox must be folded as it would have been on arrival.
+    inboxes: list[tuple[Key, Inbox]]
+    inbox_profiles: dict[
+        str, bytes
+    ]  # by app, in JSON. The current profile may not be the one to fold them with.
     cards: list[ClassCard]
     cards_closed: list[tuple[Topic, int]]
 
 
 def encode(state: ClassroomState) -> bytes:
     """Serialise the state for a snapshot."""
-    profiles = list(dict.fromkeys(box.plan.profile for box in state.inboxes.values()))
     return msgspec.msgpack.encode(
         _Stored(
             format=FORMAT,
             detectors=[(detector.name, detector.version) for detector in DETECTORS],
             phrases=_PHRASES_CRC,
-            room=replace(state, desks={}, apps_of={}, agenda=[], inboxes={}, cards={}, cards_closed_ms={}),
+            room=replace(
+                state,
+                desks={},
+                apps_of={},
+                agenda=[],
+                inboxes={},
+                inbox_plans={},
+                cards={},
+                cards_closed_ms={},
+            ),
             desks=[replace(desk, plan=None) for desk in state.desks.values()],
-            inboxes=[
-                (key, replace(box, plan=profiles.index(box.plan.profile)))
-                for key, box in state.inboxes.items()
-            ],
-            profiles=[msgspec.json.encode(to_dict(profile)) for profile in profiles],
+            inboxes=list(state.inboxes.items()),
+            inbox_profiles={
+                app_name: msgspec.json.encode(to_dict(plan.profile))
+                for app_name, plan in state.inbox_plans.items()
+            },
             cards=list(state.cards.values()),
             cards_closed=list(state.cards_closed_ms.items()),
         )
@@ -64,12 +74,11 @@ def decode(payload: bytes) -> ClassroomState | None:
         if (stored.format, stored.detectors, stored.phrases) != (FORMAT, detectors, _PHRASES_CRC):
             return None
         state, inboxes = stored.room, dict(stored.inboxes)
+        state.inbox_plans = {name: _plan_of(profile) for name, profile in stored.inbox_profiles.items()}
         for desk in stored.desks:
-            box = inboxes.get(desk.key)
-            box = box and replace(box, plan=_plan_of(stored.profiles[box.plan]))
-            _check(desk, box)
-            add_desk(state, desk, box)
-    except ValueError, LookupError, TypeError, zstd.ZstdError:
+            _check(desk, inboxes.get(desk.key))
+            add_desk(state, desk, inboxes.get(desk.key))
+    except ValueError, KeyError, TypeError, zstd.ZstdError:
         return None
     state.cards = {card.topic: card for card in stored.cards}
     state.cards_closed_ms = dict(stored.cards_closed)

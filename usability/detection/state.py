@@ -2,6 +2,7 @@
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
@@ -29,6 +30,7 @@ class ClassroomState(msgspec.Struct):
     apps_of: dict[str, tuple[str, ...]] = {}  # by student: the apps with a desk, sorted
     agenda: list[tuple[int, Key]] = []  # (due_ms, key) of each desk, sorted
     inboxes: dict[Key, Inbox] = {}  # of the desks that are quiet; see `current_desk`
+    inbox_plans: dict[str, Any] = {}  # by app: the `engine.Plan` under which those desks are quiet
     budget: Budget | None = None
     # By id: the open episodes and cards that have interrupted, with their severity at the time.
     told: dict[str, AlertSeverity] = {}
@@ -42,13 +44,14 @@ class ClassroomState(msgspec.Struct):
 def add_desk(state: ClassroomState, desk: PackedDesk, box: Inbox | None = None) -> Key:
     """Add `desk` and its inbox to `state`, with their places in the agenda and `apps_of`. Return their key.
 
-    `apps_of` is replaced rather than modified, because earlier states share it.
+    The containers are replaced rather than modified, because earlier states share them.
     """
     student_id, app_name = key = desk.key[0], _intern(desk.key[1], (name for _, name in state.desks))
-    state.desks[key] = msgspec.structs.replace(desk, key=key, plan=box and box.plan)
+    plan = box and state.inbox_plans[app_name]
+    state.desks = state.desks | {key: msgspec.structs.replace(desk, key=key, plan=plan)}
+    state.agenda = sorted([*state.agenda, ((box or desk.unpacked()).due_ms, key)])
     if box is not None:
-        state.inboxes[key] = box
-    insort(state.agenda, ((box or desk.unpacked()).due_ms, key))
+        state.inboxes = state.inboxes | {key: box}
     app_names = tuple(sorted((*state.apps_of.get(student_id, ()), app_name)))
     state.apps_of = state.apps_of | {student_id: _intern(app_names, state.apps_of.values())}
     return key
@@ -62,14 +65,13 @@ def _intern[T](value: T, known: Iterable[T]) -> T:
 class Draft:
     """The mutable copy of a state during one step, and the step's decisions. Desks are unpacked on first use.
 
-    Most steps change only the clock, a few desks, their inboxes and the agenda. The other containers are shared
-    with the earlier state, so they must be copied before they are modified.
+    Most steps change only the clock and a few inboxes. The other containers are shared with the earlier state, so
+    they must be copied before they are modified.
     """
 
     def __init__(self, state: ClassroomState) -> None:
-        self.state = msgspec.structs.replace(
-            state, desks=state.desks.copy(), agenda=state.agenda.copy(), inboxes=state.inboxes.copy()
-        )
+        self.state = msgspec.structs.replace(state, inboxes=state.inboxes.copy())
+        self._earlier_agenda = state.agenda
         self.decisions: list[Decision] = []
         self.unpacked: dict[Key, Desk] = {}
         self.changed: dict[Key, Desk] = {}  # the unpacked desks that must be repacked
@@ -81,21 +83,23 @@ class Draft:
 
     def finish(self) -> ClassroomState:
         """Repack the changed desks and their inboxes, and return the new state."""
-        desks, inboxes = self.state.desks, self.state.inboxes
-        for key, desk in self.changed.items():
-            desks[key] = desk.packed(key)
+        if self.changed:
+            self.state.desks = self.state.desks | {
+                key: desk.packed(key) for key, desk in self.changed.items()
+            }
+        inboxes = self.state.inboxes
         for key in [*self.changed, *self.posted]:
             box = inboxes.get(key)
             if box is not None:
                 if box.arrivals:
                     box.pack()
-                if not box.fits(desks[key]):
+                if not box.fits(self.state.desks[key]):
                     self._make_room(key)
         return self.state
 
     def _make_room(self, key: Key) -> None:
         """Empty an inbox that has outgrown its desk's share of memory, or close it if the desk needs it all."""
-        desks = self.state.desks
+        desks = self.state.desks = self.state.desks.copy()
         key = desks[key].key
         desks[key] = self.read_desk(key).packed(key)
         if not self.state.inboxes[key].fits(desks[key]):
@@ -136,7 +140,7 @@ class Draft:
         return desk
 
     def read_desk(self, key: Key) -> Desk:
-        """Return the current desk, for reading only."""
+        """Return the current desk, which the caller must not modify. This folds what was due in its inbox."""
         desk, box = self.peek_desk(key), self.state.inboxes.get(key)
         if box is None or not (box.size or box.arrivals or desk.pending):
             return desk
@@ -166,6 +170,17 @@ class Draft:
         self.schedule(key, desk)
         return desk
 
+    def close_inboxes_of(self, app_name: str) -> None:
+        """Close all inboxes of an app."""
+        for key in [key for key in self.state.inboxes if key[1] == app_name]:
+            self.close_inbox(key)
+        self._forget_plan(app_name)
+
+    def _forget_plan(self, app_name: str) -> None:
+        self.state.inbox_plans = {
+            name: plan for name, plan in self.state.inbox_plans.items() if name != app_name
+        }
+
     def schedule(self, key: Key, desk: Desk) -> None:
         """Move an edited desk to its new place in the agenda."""
         due_ms = ordering.next_work_ms(desk)
@@ -175,20 +190,29 @@ class Draft:
 
     def open_inbox(self, key: Key, desk: Desk, box: Inbox) -> None:
         """Give an edited desk an empty inbox, instead of scheduling it."""
-        self.state.inboxes[key] = box
+        state = self.state
+        state.inboxes[key] = box
+        if key[1] not in state.inbox_plans:
+            state.inbox_plans = state.inbox_plans | {key[1]: desk.student.plan}
         self._move(key, desk.due_ms, box.due_ms)
         desk.due_ms = box.due_ms
 
     def _move(self, key: Key, from_ms: int, to_ms: int) -> None:
         agenda = self.state.agenda
+        if agenda is self._earlier_agenda:
+            agenda = self.state.agenda = agenda.copy()
         _, interned = agenda.pop(bisect_left(agenda, (from_ms, key)))
         insort(agenda, (to_ms, interned))
 
     def remove_desk(self, key: Key) -> None:
         """Remove a desk, after folding what was due in its inbox."""
         (student_id, app_name), state = key, self.state
-        state.agenda.remove((self.edit_desk(key).due_ms, key))
-        del state.desks[key], self.unpacked[key], self.changed[key]
+        self.edit_desk(key)
+        del self.unpacked[key], self.changed[key]
+        state.agenda = [place for place in state.agenda if place[1] != key]
+        state.desks = {other: desk for other, desk in state.desks.items() if other != key}
+        if all(name != app_name for _, name in state.inboxes):
+            self._forget_plan(app_name)
         state.apps_of = dict(state.apps_of)
         if others := tuple(name for name in state.apps_of.pop(student_id) if name != app_name):
             state.apps_of[student_id] = others
