@@ -429,9 +429,8 @@ class StoredStream:
         for row in rows:
             if row.classroom_id not in classroom_ids:
                 continue
-            if slice_name is None or not row.id.startswith(
-                slice_name
-            ):  # neighbours nearly always share a slice
+            # Neighbours nearly always share a slice.
+            if slice_name is None or not row.id.startswith(slice_name):
                 slice_name, seen = row.id[:SLICE_BYTES], self._seen.slice_of(row.id)
             if row.id not in seen and self._floods.admits(row):
                 seen[row.id] = None
