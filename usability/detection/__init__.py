@@ -42,7 +42,8 @@ appears in the ranked list, and `held_back` says why: "info", "budget", "quiet_h
 "class_card", "already_told", "comparison", "dismissed" or "not_in_class". It is "" for an alert that
 interrupts.
 
-To add a detector, add a file to `detectors/`. The registry, profiles and families need no change.
+To add a detector, add a file to `detectors/`. The registry, profiles and families need no change. If it
+listens to counts, see `Detector.quiet_until_ms`.
 
 The state depends only on the observations and the clock. `rebuild(observations, now_ms=...)` gives the same
 state as an uninterrupted fold, however that fold was divided into steps, except for how much of it still waits
