@@ -396,20 +396,14 @@ class _Room:
 
     def _end_absence_elsewhere(self, observation: Observation) -> None:
         """End the student's idle and away signals in other apps, since the student is active in this one."""
-        for app_name in self.state.apps_of[observation.student_id]:
-            key = (observation.student_id, app_name)
-            other = self.draft.read_desk(key)
-            if (
-                app_name == observation.app_name
-                or other.student.watermark_ms > observation.at_ms
-                or not engine.is_absence_tracked(other.student)
-            ):
+        for key in self._other_desks((observation.student_id, observation.app_name)):
+            student = self.draft.read_desk(key).student
+            if student.watermark_ms > observation.at_ms or not engine.is_absence_tracked(student):
                 continue
-            key = self.state.desks[key].key
-            other = self.draft.edit_desk(key)
+            other = self.draft.edit_desk(self.state.desks[key].key)
             other.student.departed_ms = observation.at_ms
             self.alerting.emit(
-                other, engine.end_absence(other.student, observation.at_ms, self.plans[app_name])
+                other, engine.end_absence(other.student, observation.at_ms, self.plans[key[1]])
             )
             self.draft.schedule(key, other)
 

@@ -40,16 +40,15 @@ def fold(student: StudentState, quiet: list[Observation]) -> list[LeftOut]:
     """Fold the result of `take_quiet` with the student's plan, and return what a detector failed on."""
     left_out: list[LeftOut] = []
     run: list[Observation] = []
-    item = skill = ""
     for observation in quiet:
         is_count = observation.metric_type in COUNTS
         if run:
-            if is_count and observation.item == item and observation.skill == skill:
+            if is_count and observation.item == run[0].item and observation.skill == run[0].skill:
                 run.append(observation)
                 continue
             left_out += _fold_run(student, run)
         if is_count and engine.starts_run(student, observation):
-            run, item, skill = [observation], observation.item, observation.skill
+            run = [observation]
         else:
             run = []
             left_out += _fold_singly(student, [observation])
