@@ -125,11 +125,9 @@ def cluster_status() -> ClusterStatus:
     )
     # A node that has yet to join knows of no cluster.
     clusters = sorted({status["cluster_id"] for status in statuses} - {""})
+    mixed = f"the nodes belong to different clusters ({', '.join(clusters)}): check CLUSTER_NODE_URLS"
     troubles = {
-        f"the nodes belong to different clusters ({', '.join(clusters)}): check CLUSTER_NODE_URLS": len(
-            clusters
-        )
-        > 1,
+        mixed: len(clusters) > 1,
         f"the nodes' states differ: {' against '.join(', '.join(nodes) for nodes in states)}": bool(states),
         "no leader is known": not best["leader"],
         # Only the leader can judge this, because a follower is in contact with the leader alone. A leader

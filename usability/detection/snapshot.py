@@ -27,9 +27,8 @@ class _Stored(msgspec.Struct):
     room: ClassroomState
     desks: list[PackedDesk]
     inboxes: list[tuple[Key, Inbox]]
-    inbox_profiles: dict[
-        str, bytes
-    ]  # by app, in JSON. The current profile may not be the one to fold them with.
+    # By app, in JSON. The current profile may not be the one to fold them with.
+    inbox_profiles: dict[str, bytes]
     cards: list[ClassCard]
     cards_closed: list[tuple[Topic, int]]
 
