@@ -1085,7 +1085,7 @@ def test_rebuild_matches_the_fold_for_any_division_into_steps(lesson, seed, prof
         decisions += more
 
     assert decisions == whole
-    assert classroom.encode(state) == classroom.encode(whole_state)
+    assert comparable(state) == comparable(whole_state)
 
 
 @pytest.mark.no_cover
@@ -1115,7 +1115,7 @@ def test_duplicate_observations_do_not_change_decisions_or_state(lesson, seed):
 
     assert told == decisions
     again.late = state.late
-    assert classroom.encode(again) == classroom.encode(state)
+    assert comparable(again) == comparable(state)
 
 
 @pytest.mark.no_cover
@@ -1149,7 +1149,7 @@ def test_counts_before_a_desks_horizons_change_nothing(lesson, share, delay_ms):
     again, told = classroom.step(state, spent, now_ms=now_ms)
 
     again.late = state.late
-    assert (told, classroom.encode(again)) == ([], classroom.encode(state))
+    assert (told, comparable(again)) == ([], comparable(state))
 
 
 @pytest.mark.no_cover

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.detection.lesson import START_MS, Pupil, episode_changes, run
+from tests.detection.lesson import START_MS, Pupil, comparable, episode_changes, run
 from usability.detection import classroom, ordering
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import MetricType, SignalFamily
@@ -391,5 +391,5 @@ def test_successor_that_rereads_the_last_rows_counts_none_twice(sent, cut, profi
     )
 
     assert before + after == decisions
-    assert classroom.encode(replace(state, late=0)) == classroom.encode(replace(whole, late=0))
+    assert comparable(replace(state, late=0)) == comparable(replace(whole, late=0))
     assert not [each for each in decisions if isinstance(each, classroom.LeftOut)]
