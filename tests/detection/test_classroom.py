@@ -24,7 +24,7 @@ from usability.detection.classroom import (
     LeftOut,
     Recovered,
 )
-from usability.detection.detector import COUNTS, NEVER
+from usability.detection.detector import NEVER
 from usability.detection.detectors.asked_for_help import AskedForHelp
 from usability.detection.explain import explain
 from usability.detection.kinds import SEVERITY_RANK, MetricType, SignalFamily
@@ -1116,40 +1116,6 @@ def test_duplicate_observations_do_not_change_decisions_or_state(lesson, seed):
     assert told == decisions
     again.late = state.late
     assert comparable(again) == comparable(state)
-
-
-@pytest.mark.no_cover
-@settings(max_examples=40)
-@given(lessons(), st.floats(0, 1), st.sampled_from([0, 2_000]))
-def test_counts_before_a_desks_horizons_change_nothing(lesson, share, delay_ms):
-    """Every count is offered, whether it is a duplicate or one that the fold had missed."""
-    lesson = [msgspec.structs.replace(each, received_ms=each.at_ms + delay_ms) for each in lesson]
-    now_ms = START_MS + round(share * (END_MS - START_MS))
-    received = [each for each in lesson[::2] if each.received_ms <= now_ms]
-    state, _ = classroom.rebuild("room-1", received, now_ms=now_ms)
-    horizons = classroom.count_horizons(state)
-    spent = [
-        each
-        for each in lesson
-        for at_ms, received_ms in [horizons.get((each.student_id, each.app_name), (0, 0))]
-        if each.metric_type in COUNTS and each.at_ms < at_ms and each.received_ms < received_ms
-    ]
-    spent += [  # the latest possible ones
-        msgspec.structs.replace(
-            lesson[0],
-            student_id=student_id,
-            app_name=app_name,
-            metric_type=MetricType.KEYPRESS,
-            at_ms=at_ms - 1,
-            received_ms=received_ms - 1,
-        )
-        for (student_id, app_name), (at_ms, received_ms) in horizons.items()
-    ]
-
-    again, told = classroom.step(state, spent, now_ms=now_ms)
-
-    again.late = state.late
-    assert (told, comparable(again)) == ([], comparable(state))
 
 
 @pytest.mark.no_cover

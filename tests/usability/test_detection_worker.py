@@ -4,8 +4,10 @@ import datetime as dt
 import itertools
 import math
 import uuid
+from compression import zstd
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from django.db import OperationalError, ProgrammingError
 from django.db.models import F
@@ -240,11 +242,16 @@ def test_successor_processes_late_answers_that_arrived_during_the_takeover(room,
     assert TeacherDashboardAlert.objects.get().state == "resolved"
 
 
-def test_successor_rebuilds_a_class_whose_checkpoint_is_unreadable(room):
+@pytest.mark.parametrize(
+    "stored",
+    [b"?", zstd.compress(b"?"), zstd.compress(msgspec.msgpack.encode((b"?", b"")))],
+    ids=["not compressed", "not a checkpoint", "not a state"],
+)
+def test_successor_rebuilds_a_class_whose_checkpoint_is_unreadable(room, stored):
     lesson = Lesson(room, begin_of_lesson()).answers("p1", "++------")
     lesson.store()
     clock = Clock(lesson.at(70))
-    RoomCheckpoint.objects.create(classroom=room, clock_ms=to_ms(clock.now), state=b"?", saved_at=clock.now)
+    RoomCheckpoint.objects.create(classroom=room, clock_ms=to_ms(clock.now), state=stored, saved_at=clock.now)
 
     worker_at(clock).step()
 

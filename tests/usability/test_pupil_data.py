@@ -18,7 +18,6 @@ from usability_lessons import Clock, Lesson, run_until, worker_at
 
 from tests.losing import lost_at
 from usability import services
-from usability.detection.classroom import decode
 from usability.models import (
     AlertStep,
     BackTest,
@@ -34,6 +33,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.services import pupil_data
+from usability.worker import checkpoints
 from usability.worker.duties import forget_old_rows
 from usability.xapi.models import XapiDocument, XapiStatement
 
@@ -300,7 +300,7 @@ def test_checkpoint_saved_after_erasure_is_deleted_for_an_archived_class(room, d
     list(services.erase_pupil("p0", who=None))
     worker.stop()
     forget_old_rows(clock.now)
-    assert ("p0", "fractions-lab") in decode(bytes(RoomCheckpoint.objects.get().state)).desks
+    assert ("p0", "fractions-lab") in checkpoints.load(room.pk, clock.now).state.desks
 
     run_until(worker, clock, lesson.at(3 * 3600), step_s=3600)
     forget_old_rows(clock.now)

@@ -29,7 +29,7 @@ from usability.models import (
     Student,
 )
 from usability.policies import to_ms
-from usability.worker import intake, limits
+from usability.worker import checkpoints, intake, limits
 from usability.worker import loop as worker_module
 from usability.worker import room as room_module
 from usability.worker.classrooms import partition_of_classroom
@@ -1006,47 +1006,95 @@ def test_help_request_during_a_takeover_gets_its_class_loaded_next(room, monkeyp
     assert told(student_id=student_id, event_type="help")
 
 
+def stopped_after(lesson: Lesson, at_s: float) -> Clock:
+    """Let a worker fold the stored rows and stop at `at_s`, and return its clock."""
+    lesson.store()
+    clock = Clock(lesson.at(at_s))
+    first = worker_at(clock, "first")
+    first.step()
+    first.stop()
+    return clock
+
+
 @pytest.mark.parametrize("few_rows", [100, 1], ids=["read at once", "read in pages"])
-def test_successor_folds_a_count_that_was_missed_but_not_those_in_the_checkpoint(
+def test_successor_folds_the_rows_that_were_missed_but_not_those_in_the_checkpoint(
     room, monkeypatch, folded, few_rows
 ):
-    monkeypatch.setattr(limits, "FEW_ROWS", few_rows)
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 10, begin_s=1, within_s=10)
+    lesson.does(8, "p0", "answer")
+    asks_for_help(lesson, 9, "p0")
+    clock = stopped_after(lesson, 13)
+    missed = [lesson.does(5, "p0", kind) for kind in ("keypress", "answer")] + [lesson.does(14, "p1", "hint")]
     lesson.store()
-    clock = Clock(lesson.at(13))
-    first = worker_at(clock, "first")
-    first.step()
-    first.stop()
-    missed = [lesson.does(5, "p1", "keypress"), lesson.does(5, "p0", "keypress", app_name="another")]
-    lesson.store()
-    last_of_p0 = folded[-1]
+    folded.clear()
+    monkeypatch.setattr(limits, "FEW_ROWS", few_rows)
+    clock.now = lesson.at(15)
+
+    run_until(worker_at(clock, "second"), clock, lesson.at(30), step_s=1)
+
+    assert sorted(folded) == sorted(row.id.bytes for row in missed)
+
+
+def test_rows_are_folded_once_across_several_quick_handovers(room, folded):
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 60, begin_s=1, within_s=60)
+    store, clock = arriving(lesson.rows), Clock(lesson.begin)
+
+    for stops_s in range(7, 71, 7):
+        worker = worker_at(clock, f"until {stops_s}")
+        run_until(worker, clock, lesson.at(stops_s), step_s=1, before_step=store)
+        worker.stop()
+
+    assert folded == [row.id.bytes for row in lesson.rows]
+
+
+@pytest.mark.parametrize(("most", "kept"), [(100, 25), (10, 10)])
+def test_checkpoint_lists_only_the_latest_ids_and_the_successor_reads_the_others_again(
+    room, monkeypatch, folded, most, kept
+):
+    monkeypatch.setattr(limits, "FOLDED_IDS", most)
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 60, begin_s=0, within_s=60)
+    ids = [row.id.bytes for row in lesson.rows]
+    clock = stopped_after(lesson, 60)
     folded.clear()
 
+    assert checkpoints.load(room.pk, clock.now).folded_ids == b"".join(ids[-kept:])
     worker_at(clock, "second").step()
+    assert folded == ids[-25:-kept]
 
-    assert set(folded) == {last_of_p0, *(row.id.bytes for row in missed)}
 
-
-@pytest.mark.parametrize(
-    ("metric_type", "at_s", "delay_s"),
-    [("answer", 5, 0), ("keypress", 11, 0), ("keypress", 5, 7.5)],
-    ids=["an outcome", "a count that is in order", "a late count that is the last sign of life"],
-)
-def test_successor_folds_a_missed_row_that_still_matters(room, folded, metric_type, at_s, delay_s):
+def test_checkpoint_that_is_written_with_a_class_card_lists_the_rows_that_raised_the_card(room):
     lesson = Lesson(room, begin_of_lesson())
-    lesson.does(10, "p0", "keypress", delay_s=2)
+    for student_id in ("p0", "p1", "p2", "p3"):
+        lesson.answers(student_id, "-----", every_s=10, item="8")
+    ids = {row.id.bytes for row in lesson.rows}
     lesson.store()
-    clock = Clock(lesson.at(13))
-    first = worker_at(clock, "first")
-    first.step()
-    first.stop()
-    missed = lesson.does(at_s, "p0", metric_type, delay_s=delay_s)
-    lesson.store()
+    clock = Clock(lesson.at(60))
 
-    worker_at(clock, "second").step()
+    worker_at(clock).step()
 
-    assert missed.id.bytes in folded
+    assert room.alerts.filter(alert_type="class_stuck").exists()
+    listed = stored_rows.ids_in(checkpoints.load(room.pk, clock.now).folded_ids)
+    assert set(listed) == ids
+
+
+def test_watermarks_advance_in_the_step_that_sets_up_the_last_room(room, other_room, monkeypatch):
+    monkeypatch.setattr(worker_module, "SET_UP_ROOMS", 1)
+    clock = Clock(begin_of_lesson())
+    worker = worker_at(clock)
+    worker.step()
+    clock.now += dt.timedelta(seconds=0.2)
+
+    worker.step()
+
+    partitions = [one.partition for one in worker.rooms.values()]
+    watermarks = StreamPartition.objects.filter(pk__in=partitions).values_list(
+        "cursor_received_at", flat=True
+    )
+    assert len(partitions) == 2
+    assert clock.now - min(watermarks) < dt.timedelta(seconds=1)
 
 
 def test_checkpoints_of_many_classes_keep_their_interval_and_are_spread_over_it(room):
@@ -1059,7 +1107,7 @@ def test_checkpoints_of_many_classes_keep_their_interval_and_are_spread_over_it(
     ages_s = [(clock.now - one.saved_at).total_seconds() for one in RoomCheckpoint.objects.all()]
     assert len(ages_s) == 40
     assert max(ages_s) <= worker_module.CHECKPOINT_EVERY_S + 1
-    assert max(Counter(ages_s).values()) <= 3
+    assert max(Counter(ages_s).values()) <= 40 / worker_module.CHECKPOINT_EVERY_S + 1
 
 
 def test_help_cards_of_several_classes_are_all_checkpointed_in_their_step(room, other_room):

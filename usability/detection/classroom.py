@@ -65,7 +65,6 @@ __all__ = [
     "EpisodeUpdated",
     "LeftOut",
     "Recovered",
-    "count_horizons",
     "decode",
     "encode",
     "next_due_ms",
@@ -138,17 +137,6 @@ def next_due_ms(state: ClassroomState) -> float:
     Before then, a `step` without observations only moves the clock, whatever its other arguments are.
     """
     return state.agenda[0][0] if state.agenda else math.inf
-
-
-def count_horizons(state: ClassroomState) -> dict[Key, tuple[int, int]]:
-    """Return an event time and a receipt time for each desk, in Unix ms.
-
-    `step` would skip a count (`COUNTS`) from before both times as late or duplicate, and not even take it as a
-    sign of life. A caller may therefore leave it out.
-    """
-    draft = Draft(state)
-    desks = ((key, draft.read_desk(key)) for key in state.desks)
-    return {key: (desk.student.watermark_ms, desk.seen_ms) for key, desk in desks}
 
 
 def open_episodes(state: ClassroomState) -> list[Episode]:

@@ -8,7 +8,7 @@ ago. A cursor that stays that far behind misses nothing.
 import datetime as dt
 import struct
 import uuid
-from collections.abc import Collection, Iterator
+from collections.abc import Buffer, Collection, Iterator
 from operator import itemgetter
 from typing import Any
 
@@ -77,12 +77,13 @@ def rows_of_class(
 # sent most of a day's rows, it would assume the same of every student and scan the whole day for each. The
 # second branch finds the latest help request through its own table, however many metrics followed it.
 _NEXT_ROWS = f"""
+WITH known AS (SELECT unnest((SELECT %(known)s::uuid[])))
 SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
   SELECT latest.* FROM unnest(%(students)s::text[]) pupil, LATERAL (
     SELECT * FROM usability_metrics
     WHERE student_id = pupil AND "timestamp" >= %(since)s AND "timestamp" < %(until)s AND id > %(after)s
     ORDER BY "timestamp" DESC, id DESC LIMIT %(of_pupil)s
-  ) latest WHERE classroom_id = %(classroom)s AND id < %(before)s
+  ) latest WHERE classroom_id = %(classroom)s AND id < %(before)s AND id NOT IN (TABLE known)
   {{order}} LIMIT %(limit)s
 ) UNION ALL (
   SELECT asking.* FROM (
@@ -94,7 +95,7 @@ SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
     SELECT * FROM usability_metrics
     WHERE student_id = request.student_id AND "timestamp" = request.requested_at AND id = request.id
       AND "timestamp" >= %(since)s AND "timestamp" < %(until)s LIMIT 1
-  ) asking
+  ) asking WHERE request.id NOT IN (TABLE known)
 )) page ORDER BY id LIMIT %(limit)s
 """  # noqa: S608 - constants alone
 
@@ -107,12 +108,13 @@ def next_rows_of_class(
     until: dt.datetime,
     late: dt.timedelta,
     limit: int,
+    without: bytes = b"",
     unordered: bool = False,
 ) -> list[StreamRow]:
     """Like `rows_of_class`, but return the first `limit` rows with an id above `after`.
 
-    With `unordered`, return any `limit` such rows, which avoids reading them all. Only each student's
-    latest `PUPIL_ROWS_MAX` rows and latest help request are considered.
+    `without` has the concatenated ids of rows to leave out. With `unordered`, return any `limit` such rows, which
+    avoids reading them all. Only each student's latest `PUPIL_ROWS_MAX` rows and latest help request are considered.
     """
     params = {
         "classroom": classroom_id,
@@ -121,6 +123,7 @@ def next_rows_of_class(
         "until": until + TIMESTAMP_AFTER_RECEIPT,
         "after": after,
         "before": least_id(until),
+        "known": "{" + without.hex(",", ID_BYTES) + "}",
         "of_pupil": PUPIL_ROWS_MAX,
         "limit": limit,
     }
@@ -194,7 +197,7 @@ def ids_received(
         return b"".join(sorted(ids_in(b"".join(series for (series,) in cursor.fetchall()))))
 
 
-def ids_in(joined: bytes) -> Iterator[bytes]:
+def ids_in(joined: Buffer) -> Iterator[bytes]:
     """Split a concatenation of ids, each in the form of `UUID.bytes`."""
     return map(itemgetter(0), struct.iter_unpack(f"{ID_BYTES}s", joined))
 

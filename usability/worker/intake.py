@@ -37,10 +37,11 @@ class Intake:
         A larger backlog is left for `catch_up`. Reading its first page here would delay the rooms that are
         not set up yet.
         """
+        self._stream.mark_ids_seen(room.folded_ids)
         rows = _unread_rows(room, now, limits.FEW_ROWS, unordered=True)
         if len(rows) < limits.FEW_ROWS:
             self._stream.mark_seen(rows, now)
-            room.waiting, room.unread_after = room.without_spent(rows), None
+            room.waiting, room.unread_after = rows, None
             room.set_up_rows = len(room.waiting)
 
     def catch_up(self, rooms: Collection[Room], now: dt.datetime) -> None:
@@ -75,7 +76,7 @@ class Intake:
         for max_rows in (limits.PAGE_ROWS, limits.LAST_PAGE_ROWS):
             rows = _unread_rows(room, now, max_rows)
             new = self._stream.mark_seen(rows, now)
-            room.waiting += new if room.left_stream_at else room.without_spent(rows)
+            room.waiting += new if room.left_stream_at else rows
             room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == max_rows else None
             if room.unread_after is None or room.unread_after < least_id(now - SETTLE):
                 break
@@ -126,5 +127,6 @@ def _unread_rows(room: Room, now: dt.datetime, limit: int, *, unordered: bool = 
         until=now + CLOCK_AHEAD,
         late=room.policy.late,
         limit=limit,
+        without=room.folded_ids_after(room.unread_after),
         unordered=unordered,
     )

@@ -50,8 +50,8 @@ from usability.worker.classrooms import classrooms_in, partition_of_classroom
 from usability.worker.hands import raised_hands
 from usability.worker.intake import Intake, waiting_count
 from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
-from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped_back
-from usability.worker.stored_stream import DELIVERED_WITHIN, StoredStream
+from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped_back, replay_after
+from usability.worker.stored_stream import StoredStream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -70,7 +70,7 @@ POLICIES_EVERY_S = 1.0
 LESSONS_EVERY_S = 10.0
 # The policies of all rooms that had work within this time are read together.
 RECENT_WORK_S = 10.0
-CHECKPOINT_EVERY_S = 20.0
+CHECKPOINT_EVERY_S = 10.0
 # How often the overdue checkpoints are saved, in one transaction, and the longest pause that this makes up for.
 SAVE_EVERY_S = 0.5
 SAVES_CATCH_UP_S = 2.0
@@ -305,6 +305,8 @@ class Worker:
                 lease = self.held.get(partition_of_classroom(classroom_id))
                 if lease is not None and classroom_id in policies:
                     self._set_up_room(classroom_id, lease, policies[classroom_id], now)
+        if not self._to_set_up:  # The watermarks were held back until now.
+            self._watermarks.last_s = float("-inf")
 
     def _by_urgency(self, classroom_ids: list[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
         """Sort classrooms: first those with a help request that has no card yet, then those that are in a lesson."""
@@ -321,13 +323,9 @@ class Worker:
         now: dt.datetime,
     ) -> None:
         """Load a room from its checkpoint, or start it empty, and begin to read its rows."""
-        state = checkpoints.load(classroom_id, now)
-        if state is None:
-            REBUILDS.labels("rows").inc()
-            state, since = room_fold.start(str(classroom_id)), now - REBUILD
-        else:
-            REBUILDS.labels("checkpoint").inc()
-            since = from_ms(state.clock_ms) - DELIVERED_WITHIN
+        checkpoint = checkpoints.load(classroom_id, now)
+        REBUILDS.labels("checkpoint" if checkpoint else "rows").inc()
+        state, folded_ids = checkpoint or (room_fold.start(str(classroom_id)), b"")
         at_s = self._monotonic_s()
         is_watermark_ahead = lease.watermark is not None and lease.watermark > now + CLOCK_AHEAD
         room = self.rooms[classroom_id] = Room(
@@ -341,7 +339,8 @@ class Worker:
             checkpoint_due_s=at_s + IDLE_CHECKPOINT_EVERY_S,
             due_ms=room_fold.next_due_ms(state),
             previous_watermark=None if is_watermark_ahead else lease.watermark,
-            unread_after=least_id(since),
+            folded_ids=bytearray(folded_ids),
+            unread_after=replay_after(state) if checkpoint else least_id(now - REBUILD),
         )
         self._intake.begin(room, now)
 
@@ -368,6 +367,7 @@ class Worker:
             if at_s - room.clock_reset_s >= CLOCK_RESET_EVERY_S and has_clock_jumped_back(room, now_ms):
                 log.warning("room_set_back", extra={"classroom": str(room.classroom_id)})
                 room.state, room.clock_reset_s = room_fold.start(str(room.classroom_id)), at_s
+                room.folded_ids.clear()
         stale = [room.classroom_id for room in working if at_s - room.policy_read_s >= POLICIES_EVERY_S]
         if not stale:
             return
@@ -462,7 +462,9 @@ class Worker:
         decided = {result.room.classroom_id: result.decisions for result in folded if result.decisions}
         # A class card's id comes from the room's clock, which a row that commits slowly finds further on than
         # it does in a replay. So the card is committed with a checkpoint, or a successor would raise it again.
-        with_cards = [checkpoints.row_of(result.state, now) for result in folded if result.opens_class_card]
+        with_cards = [
+            checkpoints.row_of(result.checkpoint, now) for result in folded if result.opens_class_card
+        ]
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             written = decisions.write(decided, now=now) if decided else ()
             checkpoints.store([row for row in with_cards if row.classroom_id in written])
@@ -534,7 +536,7 @@ class Worker:
     def _save(self, rooms: list[Room]) -> None:
         if not rooms:
             return
-        rows = [checkpoints.row_of(room.state, self._clock()) for room in rooms]
+        rows = [checkpoints.row_of(room.take_checkpoint(), self._clock()) for room in rooms]
         partitions = {room.partition for room in rooms}
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             ownership.advance_watermarks(self._watermarks_of(partitions, {}))

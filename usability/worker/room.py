@@ -4,20 +4,21 @@ import datetime as dt
 import uuid
 from bisect import bisect_right
 from dataclasses import dataclass, field
-from itertools import filterfalse
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from usability.detection import classroom as room_fold
-from usability.detection.detector import COUNTS
 from usability.detection.kinds import SignalFamily
-from usability.ingest.rows import SETTLE
+from usability.ingest.rows import ID_BYTES, SETTLE, ids_in, least_id
 from usability.ingest.stream import StreamRow, observation_of
-from usability.policies import RoomPolicy, to_ms
+from usability.policies import RoomPolicy, from_ms, to_ms
 from usability.querysets import moment_of
+from usability.worker import limits
+from usability.worker.checkpoints import Checkpoint
 from usability.worker.ownership import CLOCK_AHEAD
+from usability.worker.stored_stream import DELIVERED_WITHIN
 
 if TYPE_CHECKING:
     from usability.detection.classroom import ClassroomState
@@ -30,6 +31,8 @@ LOCK_BACKOFF_MAX_S = 1.0
 # Later ones are written again and deduplicated by id and revision.
 REWRITE_WINDOW = dt.timedelta(seconds=60)
 CLOCK_AHEAD_MS = CLOCK_AHEAD // dt.timedelta(milliseconds=1)
+
+_id_of = attrgetter("id")
 
 
 @dataclass(slots=True)
@@ -44,6 +47,7 @@ class Room:
     - `left_stream_at`: when it last left the stream. It has received everything that the stream delivered
       before then.
     - `due_ms`: when its state will next change through the passage of time alone.
+    - `folded_ids`: the concatenated ids of the latest rows in its state. Each checkpoint drops the older ones.
     - `set_up_rows`: how many rows it read when it was set up, until its first slice has been tried.
     - `worked_s`: when it last had anything to fold.
     - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
@@ -60,6 +64,7 @@ class Room:
     checkpoint_due_s: float
     due_ms: float
     waiting: list[StreamRow] = field(default_factory=list)
+    folded_ids: bytearray = field(default_factory=bytearray)
     set_up_rows: int = 0
     previous_watermark: dt.datetime | None = None
     has_caught_up: bool = False
@@ -94,18 +99,15 @@ class Room:
         begins_at = moment_of(self.unread_after)
         return begins_at if begins_at <= self.left_stream_at + SETTLE else None
 
-    def without_spent(self, rows: list[StreamRow]) -> list[StreamRow]:
-        """Return `rows` without the counts that the state has passed, which the fold would skip at greater cost.
+    def folded_ids_after(self, after: uuid.UUID) -> bytes:
+        """Return those of `folded_ids` that are above `after`, or the last `limits.FOLDED_IDS` of them."""
+        first, latest = after.bytes, self.folded_ids[-limits.FOLDED_IDS * ID_BYTES :]
+        return b"".join([row_id for row_id in ids_in(latest) if row_id > first])
 
-        A room reads back beyond its checkpoint in case a row was missed, so most of what it reads is not new.
-        """
-        horizons = room_fold.count_horizons(self.state)
-
-        def is_spent(row: StreamRow) -> bool:
-            at_ms, received_ms = horizons.get((row.student_id, row.app_name), (0, 0))
-            return row.metric_type in COUNTS and row.at_us < at_ms * 1000 and row.received_ms < received_ms
-
-        return list(filterfalse(is_spent, rows))
+    def take_checkpoint(self) -> Checkpoint:
+        """Forget the ids of the rows that a successor would not read again, and return the room's checkpoint."""
+        self.folded_ids[:] = kept = self.folded_ids_after(replay_after(self.state))
+        return Checkpoint(self.state, kept)
 
     def has_work(self, until_ms: int) -> bool:
         """Return whether folding up to `until_ms` would do more than advance the room's clock."""
@@ -118,6 +120,7 @@ class Room:
     def adopt(self, result: FoldResult, at_s: float) -> None:
         """Continue from `result`, whose decisions must have been committed."""
         self.state, self.waiting, self.locked_since_s = result.state, result.waiting, None
+        self.folded_ids += result.folded_ids
         self.due_ms, self.set_up_rows = room_fold.next_due_ms(result.state), 0
         self.left_behind_s = at_s if result.waiting else None
         if result.is_up_to_date:
@@ -139,6 +142,12 @@ class FoldResult(msgspec.Struct, frozen=True):
     decisions: list[WritableDecision]
     left_out: list[room_fold.LeftOut]
     waiting: list[StreamRow]
+    folded_ids: bytes  # those of the slice, concatenated
+
+    @property
+    def checkpoint(self) -> Checkpoint:
+        """A checkpoint of the room as it will be once it adopts this result."""
+        return Checkpoint(self.state, bytes(self.room.folded_ids) + self.folded_ids)
 
     @property
     def is_up_to_date(self) -> bool:
@@ -159,6 +168,11 @@ class FoldResult(msgspec.Struct, frozen=True):
         )
 
 
+def replay_after(state: ClassroomState) -> uuid.UUID:
+    """Return the id up to which every row had been delivered when the room was in this state."""
+    return least_id(from_ms(state.clock_ms) - DELIVERED_WITHIN)
+
+
 def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
     """Fold about `max_rows` of the room's earliest waiting rows.
 
@@ -166,11 +180,11 @@ def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
     received after `now_ms`, by a clock that runs ahead, do not hold it back. The result does not depend on
     how the rows are sliced, because the fold steps through every receipt time.
     """
-    waiting = sorted(room.waiting, key=attrgetter("id"))  # an id starts with the receipt time
+    waiting = sorted(room.waiting, key=_id_of)  # an id starts with the receipt time
     if len(waiting) > max_rows:  # never split a millisecond: the fold orders the rows within it
         max_rows = bisect_right(waiting, waiting[max_rows - 1].received_ms, key=attrgetter("received_ms"))
     current_slice, later = waiting[:max_rows], waiting[max_rows:]
-    until_ms = now_ms
+    folded_ids, until_ms = b"".join(map(_id_of, current_slice)), now_ms
     if later or room.unread_after is not None:
         until_ms = min(now_ms, current_slice[-1].received_ms if current_slice else room.state.clock_ms)
     state = room.state
@@ -188,7 +202,7 @@ def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
     decided: list[WritableDecision] = [
         decision for decision in outputs if not isinstance(decision, room_fold.LeftOut)
     ]
-    return FoldResult(room, state, decided, left_out, later)
+    return FoldResult(room, state, decided, left_out, later, folded_ids)
 
 
 def _step(

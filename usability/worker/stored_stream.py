@@ -24,7 +24,7 @@ from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
 from gaia_site.database.background import run_and_release_connection
-from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
+from usability.ingest.rows import SETTLE, ids_in, ids_received, rows_with_ids
 from usability.ingest.stream import (
     FIELD,
     GONE_MS,
@@ -40,7 +40,7 @@ from usability.worker import floods
 from usability.worker.seen_ids import SLICE_BYTES, SeenIds
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Buffer, Callable, Collection, Iterable, Iterator
     from concurrent.futures import Executor, Future
 
 log = logging.getLogger("gaia.detection")
@@ -297,6 +297,11 @@ class StoredStream:
                 if row.received_ms >= lately_ms:
                     self._floods.admits(row)
         return new
+
+    def mark_ids_seen(self, joined: Buffer) -> None:
+        """Record the concatenated ids of rows that the caller has had from elsewhere."""
+        for row_id in ids_in(joined):
+            self._seen.slice_of(row_id)[row_id] = None
 
     def read(
         self,
