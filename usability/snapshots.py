@@ -1,30 +1,31 @@
 """Snapshots: summaries of what a classroom did in one app in one time window, kept for trends.
 
 There is one snapshot per classroom, app and window. It is computed from stored rows, so taking it again gives
-the same result, or a more complete one if rows arrived late.
+the same result, or a more complete one if rows arrived late. Snapshots are taken in batches, with a fixed
+number of statements, because the time that a worker spends on them in Python is taken from detection.
 """
 
 import datetime as dt
+import itertools
 from typing import TYPE_CHECKING, NamedTuple
 
+import msgspec
+from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection, transaction
-from django.db.models import Avg, F, Q
+from django.db.models import F, Q
 
-from usability.models import (
-    Classroom,
-    ClassroomMetricsSnapshot,
-    FrustrationEvent,
-    Intervention,
-    SatisfactionRating,
-)
+from gaia_site.database.plans import without_prepared_statements
+from usability.detection.kinds import SignalFamily
+from usability.models import Classroom, ClassroomMetricsSnapshot, Enrollment
 from usability.policies import REBUILD
 from usability.querysets import EVENT_SEVERITY_RANK
-from usability.selectors.activity import Totals, totals_of
-from usability.selectors.classrooms import pupils_of
+from usability.selectors.activity import NO_ACTIVITY, Period, Totals, totals_by_app
 
 if TYPE_CHECKING:
     import uuid
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Mapping, Sequence
+
+    from django.db.models import QuerySet
 
 WINDOW = dt.timedelta(minutes=5)
 # A snapshot is first taken this long after its window ends, when the rows that were in flight have arrived.
@@ -32,6 +33,8 @@ GRACE = dt.timedelta(seconds=30)
 # It is taken a second and final time after this long. An app's server may send minutes late, and detection
 # accepts metrics up to ten minutes old.
 AGAIN_AFTER = dt.timedelta(minutes=10)
+# An import may span months, so its windows are taken this many at a time.
+IMPORTED_A_BATCH = 100
 _KEY = ("classroom", "app_name", "window_start", "window_end")
 _MEASURED = (
     "student_count",
@@ -46,6 +49,38 @@ _MEASURED = (
     "snapshot_data",
     "updated_at",
 )
+_OF_CLASS = """
+student_id = ANY(wanted.student_ids) AND app_name = wanted.app_name
+AND coalesce(classroom_id = wanted.classroom_id, true)
+"""
+# The interventions are read once for the whole batch, since no index finds those of one class in one window.
+_REACTIONS = f"""
+WITH helped AS MATERIALIZED (
+  SELECT alert.classroom_id, app_name, at FROM usability_intervention
+  JOIN teacher_dashboard_alerts AS alert ON alert.id = alert_id
+  WHERE alert.classroom_id = ANY(%(classrooms)s) AND at >= %(since)s AND at < %(until)s
+)
+SELECT
+  ARRAY(
+    SELECT ARRAY[student_id, severity]::text[] FROM frustration_events
+    WHERE {_OF_CLASS} AND event_type <> '{SignalFamily.REFERENCE}'
+      AND detected_at >= since - interval '24 hours' AND detected_at < until
+      AND coalesce(least(ended_at, resolved_at) > since, true)
+  ),
+  (
+    SELECT avg(rating)::float8 FROM satisfaction_ratings
+    WHERE {_OF_CLASS} AND created_at >= since AND created_at < until
+  ),
+  (
+    SELECT count(*) FROM helped
+    WHERE classroom_id = wanted.classroom_id AND app_name = wanted.app_name AND at >= since AND at < until
+  )
+FROM ROWS FROM (
+  jsonb_to_recordset(%(wanted)s::jsonb)
+  AS (classroom_id uuid, since timestamptz, until timestamptz, student_ids text[], app_name text)
+) WITH ORDINALITY AS wanted
+ORDER BY ordinality
+"""  # noqa: S608 - constants alone
 
 
 class Window(NamedTuple):
@@ -54,6 +89,14 @@ class Window(NamedTuple):
     classroom_id: uuid.UUID
     app_name: str
     start: dt.datetime
+
+
+class _Reactions(NamedTuple):
+    """A row of `_REACTIONS`: what detectors, students and teachers made of one app in one window."""
+
+    signals: list[tuple[str, str]]  # the student and severity of each event that was open in the window
+    average_rating: float | None
+    interventions: int
 
 
 def take_snapshot(
@@ -73,37 +116,8 @@ def take_snapshot(
     """
     if window_end <= window_start:
         raise ValueError(f"the window must end after it begins ({window_start}), but ends at {window_end}")
-    pupils = pupils_of(classroom.pk)
-    totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name, within=[classroom.pk])
-    scope = Q(Q(classroom=classroom) | Q(classroom=None), student_id__in=pupils, app_name=app_name)
-    worst = _worst_severities(scope, window_start, window_end)
-    present = totals.pupils.union(worst)
-    row = ClassroomMetricsSnapshot(
-        classroom=classroom,
-        app_name=app_name,
-        window_start=window_start,
-        window_end=window_end,
-        student_count=len(pupils),
-        active_count=totals.active,
-        struggling_student_count=len(worst),
-        average_frustration_level=sum(worst.values()) / len(present) if present else None,
-        average_satisfaction_rating=_average_rating(scope, window_start, window_end),
-        error_rate=totals.error_rate,
-        correction_rate=totals.correction_share,
-        hint_rate=totals.hint_rate,
-        completion_rate=_completion_rate(totals, window_end - window_start),
-        snapshot_data={
-            "counts": totals.counts,
-            "attempts": totals.attempts,
-            "right": totals.right,
-            "average_hesitation_s": totals.average_hesitation_s,
-            "interventions": _interventions(classroom, app_name, window_start, window_end),
-        }
-        | ({"is_imported": True} if is_imported else {}),
-    )
-    ClassroomMetricsSnapshot.objects.bulk_create(
-        [row], update_conflicts=True, unique_fields=_KEY, update_fields=_MEASURED
-    )
+    window = Window(classroom.pk, app_name, window_start.astimezone(dt.UTC))
+    _take_windows([window], length=window_end - window.start, is_imported=is_imported)
     return ClassroomMetricsSnapshot.objects.get(
         classroom=classroom, app_name=app_name, window_start=window_start, window_end=window_end
     )
@@ -121,30 +135,30 @@ def window_before(now: dt.datetime) -> tuple[dt.datetime, dt.datetime]:
     return end - WINDOW, end
 
 
-def take_due(
-    classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime, behind: Collection[uuid.UUID] = ()
-) -> int:
-    """Take each classroom's first snapshots of the latest window, and the final ones of an earlier window.
+def find_due(
+    classroom_ids: Collection[uuid.UUID], *, now: dt.datetime, behind: Collection[uuid.UUID] = ()
+) -> set[tuple[uuid.UUID, dt.datetime]]:
+    """Return the classroom and start of each window that lacks its first or final snapshots, in one query.
 
-    Returns how many were taken. Windows without metrics are skipped. Classrooms whose detection is `behind`
-    get no final snapshots, which would lack their signals.
+    It reads no metrics, so a window without any stays due. Classrooms whose detection is `behind` are due no
+    final snapshots, which would lack their signals.
     """
-    taken = 0
-    for classroom in Classroom.objects.filter(pk__in=list(classroom_ids)).order_by("pk"):
-        for after in [dt.timedelta()] if classroom.pk in behind else [AGAIN_AFTER, dt.timedelta()]:
-            begin, end = window_before(now - after)
-            existing = classroom.snapshots.filter(
-                window_start=begin, window_end=end, updated_at__gte=end + after
-            )
-            if existing.watched().exists():
-                continue
-            if windows := sorted(_windows_used(classroom, begin, end)):
-                # All or nothing, because one app's snapshot marks the whole window as taken.
-                with transaction.atomic():
-                    for window in windows:
-                        take_snapshot(classroom, window.app_name, begin, end)
-                taken += len(windows)
-    return taken
+    latest, final = window_before(now), window_before(now - AGAIN_AFTER)
+    due = {(one, latest[0]) for one in classroom_ids}
+    due |= {(one, final[0]) for one in classroom_ids if one not in behind}
+    taken = ClassroomMetricsSnapshot.objects.watched().filter(
+        Q(window_start=latest[0], window_end=latest[1], updated_at__gte=latest[1])
+        | Q(window_start=final[0], window_end=final[1], updated_at__gte=final[1] + AGAIN_AFTER),
+        classroom__in=classroom_ids,
+    )
+    return due.difference(taken.values_list("classroom_id", "window_start"))
+
+
+def take_due(
+    classroom_ids: Collection[uuid.UUID], *, now: dt.datetime, behind: Collection[uuid.UUID] = ()
+) -> int:
+    """Take the snapshots that `find_due` finds, one for each app with metrics, and return how many."""
+    return _store(totals_by_app(_periods(find_due(classroom_ids, now=now, behind=behind))))
 
 
 def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, now: dt.datetime) -> int:
@@ -154,19 +168,12 @@ def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, no
     because no detector has seen their metrics.
     """
     begin, end = start_of(now - REBUILD) + WINDOW, window_before(before)[1]
-    if begin >= end:
-        return 0
+    starts = [begin + place * WINDOW for place in range((end - begin) // WINDOW)]
     is_final = Q(updated_at__range=(F("window_end") + AGAIN_AFTER, before))
-    taken = 0
-    for classroom in Classroom.objects.filter(pk__in=classroom_ids).order_by("pk"):
-        existing = classroom.snapshots.filter(
-            is_final | Q(snapshot_data__has_key="is_imported"), window_start__gte=begin
-        )
-        kept = map(Window._make, existing.values_list("classroom_id", "app_name", "window_start"))
-        for _, app_name, start in sorted(_windows_used(classroom, begin, end).difference(kept)):
-            take_snapshot(classroom, app_name, start, start + WINDOW)
-            taken += 1
-    return taken
+    existing = ClassroomMetricsSnapshot.objects.filter(classroom__in=classroom_ids, window_start__in=starts)
+    kept = _windows_of(existing.filter(is_final | Q(snapshot_data__has_key="is_imported")))
+    used = totals_by_app(_periods(list(itertools.product(classroom_ids, starts))))
+    return _store({key: totals for key, totals in used.items() if _window_of(*key) not in kept})
 
 
 def take_imported(windows: Collection[Window]) -> None:
@@ -174,49 +181,107 @@ def take_imported(windows: Collection[Window]) -> None:
 
     One that a worker took is kept, as it shows the class as it was then.
     """
-    classrooms = Classroom.objects.in_bulk({window.classroom_id for window in windows})
-    for classroom_id, app_name, start in sorted(windows):
-        classroom = classrooms[classroom_id]
-        existing = classroom.snapshots.filter(app_name=app_name, window_start=start)
-        if not existing.watched().exists():
-            take_snapshot(classroom, app_name, start, start + WINDOW, is_imported=True)
+    # In order of time, so that a batch reads few daily partitions.
+    in_order = sorted(windows, key=lambda one: one.start)
+    for batch in itertools.batched(in_order, IMPORTED_A_BATCH, strict=False):
+        keys, _, starts = map(set, zip(*batch, strict=True))
+        existing = ClassroomMetricsSnapshot.objects.filter(classroom__in=keys, window_start__in=starts)
+        _take_windows(set(batch) - _windows_of(existing.watched()), length=WINDOW, is_imported=True)
 
 
-def _windows_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[Window]:
-    """Return the windows, aligned to `begin`, with metrics of the classroom's students in this or no classroom.
+def _windows_of(snapshots: QuerySet[ClassroomMetricsSnapshot]) -> set[Window]:
+    return set(map(Window._make, snapshots.values_list("classroom_id", "app_name", "window_start")))
 
-    The students are passed as a list. With a join, the planner assumes that each has as many rows as the most
-    active student, and scans the whole period.
+
+def _window_of(period: Period, app_name: str) -> Window:
+    return Window(period.classroom_id, app_name, period.since)
+
+
+def _periods(
+    starts: Collection[tuple[uuid.UUID, dt.datetime]], length: dt.timedelta = WINDOW
+) -> list[Period]:
+    """Return a period for each classroom and start, in their order, with the students now enrolled."""
+    enrolled = Enrollment.objects.current().filter(classroom__in={key for key, _ in starts})
+    pupils = dict(enrolled.values_list("classroom_id").annotate(pupils=ArrayAgg("student_id")))
+    return [Period(key, start, start + length, tuple(pupils.get(key, ()))) for key, start in starts]
+
+
+def _take_windows(windows: Collection[Window], *, length: dt.timedelta, is_imported: bool) -> None:
+    """Take the snapshots of these windows, even of those without metrics."""
+    periods = _periods([(one.classroom_id, one.start) for one in windows], length)
+    used = totals_by_app(list(set(periods)))
+    keys = zip(periods, (one.app_name for one in windows), strict=True)
+    _store({key: used.get(key, NO_ACTIVITY) for key in keys}, is_imported=is_imported)
+
+
+def _store(activity: Mapping[tuple[Period, str], Totals], *, is_imported: bool = False) -> int:
+    """Create or replace the snapshot of each period and app, and return how many. Deleted classrooms get none.
+
+    It is all or nothing, because one app's snapshot marks the whole window as taken.
     """
-    pupils = pupils_of(classroom.pk)
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT DISTINCT app_name, date_bin(%s, timestamp, %s) FROM usability_metrics"
-            " WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s"
-            " AND coalesce(classroom_id = %s, true)",
-            [WINDOW, begin, pupils, begin, end, classroom.pk],
+    if not activity:
+        return 0
+    # Every writer locks the rows in this order, or a worker and an import could deadlock.
+    keys = sorted(activity)
+    rows = [
+        _snapshot(*key, activity[key], reactions, is_imported=is_imported)
+        for key, reactions in zip(keys, _reactions(keys), strict=True)
+    ]
+    with transaction.atomic():
+        # The classrooms come first, as they do for an admin who deletes some with their snapshots.
+        held = Classroom.objects.hold(row.classroom_id for row in rows)
+        rows = [row for row in rows if row.classroom_id in held]
+        ClassroomMetricsSnapshot.objects.bulk_create(
+            rows, update_conflicts=True, unique_fields=_KEY, update_fields=_MEASURED
         )
-        return {Window(classroom.pk, *row) for row in cursor.fetchall()}
+    return len(rows)
 
 
-def _worst_severities(scope: Q, begin: dt.datetime, end: dt.datetime) -> dict[str, int]:
-    """Return the rank of the worst severity of each student who had an open event in the window."""
-    events = FrustrationEvent.objects.filter(
-        Q(ended_at__isnull=True) | Q(ended_at__gt=begin),
-        Q(resolved_at__isnull=True) | Q(resolved_at__gt=begin),
-        scope,
-        detected_at__lt=end,
-        detected_at__gte=begin - dt.timedelta(days=1),
-    ).without_reference()
+def _reactions(keys: Sequence[tuple[Period, str]]) -> list[_Reactions]:
+    """Return the reactions in each period and app, in the order of `keys`."""
+    wanted = [period._asdict() | {"app_name": app_name} for period, app_name in keys]
+    params = {
+        "wanted": msgspec.json.encode(wanted).decode(),
+        "classrooms": [period.classroom_id for period, _ in keys],
+        "since": min(period.since for period, _ in keys),
+        "until": max(period.until for period, _ in keys),
+    }
+    # A generic plan would not know how short the time range is, and would read all alerts of the classes.
+    with without_prepared_statements(), connection.cursor() as cursor:
+        cursor.execute(_REACTIONS, params)
+        return [_Reactions(*row) for row in cursor.fetchall()]
+
+
+def _snapshot(
+    period: Period, app_name: str, totals: Totals, reactions: _Reactions, *, is_imported: bool
+) -> ClassroomMetricsSnapshot:
     worst: dict[str, int] = {}
-    for student_id, severity in events.values_list("student_id", "severity"):
+    for student_id, severity in reactions.signals:
         worst[student_id] = max(worst.get(student_id, 0), EVENT_SEVERITY_RANK[severity])
-    return worst
-
-
-def _average_rating(scope: Q, begin: dt.datetime, end: dt.datetime) -> float | None:
-    rows = SatisfactionRating.objects.filter(scope, created_at__gte=begin, created_at__lt=end)
-    return rows.aggregate(mean=Avg("rating"))["mean"]
+    present = totals.pupils.union(worst)
+    return ClassroomMetricsSnapshot(
+        classroom_id=period.classroom_id,
+        app_name=app_name,
+        window_start=period.since,
+        window_end=period.until,
+        student_count=len(period.student_ids),
+        active_count=totals.active,
+        struggling_student_count=len(worst),
+        average_frustration_level=sum(worst.values()) / len(present) if present else None,
+        average_satisfaction_rating=reactions.average_rating,
+        error_rate=totals.error_rate,
+        correction_rate=totals.correction_share,
+        hint_rate=totals.hint_rate,
+        completion_rate=_completion_rate(totals, period.until - period.since),
+        snapshot_data={
+            "counts": totals.counts,
+            "attempts": totals.attempts,
+            "right": totals.right,
+            "average_hesitation_s": totals.average_hesitation_s,
+            "interventions": reactions.interventions,
+        }
+        | ({"is_imported": True} if is_imported else {}),
+    )
 
 
 def _completion_rate(totals: Totals, length: dt.timedelta) -> float | None:
@@ -224,9 +289,3 @@ def _completion_rate(totals: Totals, length: dt.timedelta) -> float | None:
     if not totals.active:
         return None
     return totals.counts.get("completion", 0) / totals.active / (length.total_seconds() / 60)
-
-
-def _interventions(classroom: Classroom, app_name: str, begin: dt.datetime, end: dt.datetime) -> int:
-    return Intervention.objects.filter(
-        alert__classroom=classroom, alert__app_name=app_name, at__gte=begin, at__lt=end
-    ).count()

@@ -194,10 +194,10 @@ def test_daily_error_rate_is_weighted_by_answers_not_by_windows(room, alice, now
     assert day.error_rate == pytest.approx(1 / 20)
 
 
-def test_snapshot_that_failed_between_two_apps_is_retaken_for_both(committed, room, now):
+def test_snapshots_whose_connection_was_lost_are_retaken_for_both_apps(committed, room, now):
     lesson = Lesson(room, snapshots.window_before(now)[0])
     lesson.answers("p0", "+").answers("p1", "+", app_name="piano").store()
-    with lost_at('INSERT INTO "classroom_metrics_snapshots"', after=1), pytest.raises(OperationalError):
+    with lost_at('INSERT INTO "classroom_metrics_snapshots"'), pytest.raises(OperationalError):
         snapshots.take_due([room.pk], now=now)
 
     snapshots.take_due([room.pk], now=now)

@@ -5,14 +5,15 @@ other class; metrics without a class are always included. None means no restrict
 """
 
 import datetime as dt
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
 from django.db import connection
 from django.db.models import Count, Q, Sum
 
-from gaia_site.database.plans import without_prepared_statements
+from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
 from usability.models import MetricHour, UsabilityMetric
 from usability.querysets import NEXT_TO_NOTHING
 from usability.selectors.shapes import Bucket, Mark, Strip
@@ -321,29 +322,53 @@ class Totals:
         return self.counts.get("hesitation", 0) / self.hesitations if self.hesitations else None
 
 
-_OF_ROWS = f"""
-SELECT student_id, metric_type, 1 AS n, metric_value AS total, {hours.IS_RIGHT}::int AS right_answers,
+NO_ACTIVITY = Totals(pupils=frozenset(), counts={}, attempts=0, right=0, hesitations=0, last_received=None)
+
+
+class Period(NamedTuple):
+    """A class's students in the time range [`since`, `until`)."""
+
+    classroom_id: uuid.UUID
+    since: dt.datetime
+    until: dt.datetime
+    student_ids: tuple[str, ...]
+
+
+_ROWS = f"""
+SELECT student_id, app_name, metric_type, 1 AS n, metric_value AS total, {hours.IS_RIGHT}::int AS right_answers,
   received_at AS last_received
 FROM usability_metrics
+"""  # noqa: S608 - constants alone
+_OF_ROWS = f"""{_ROWS}
 WHERE student_id = ANY(%(students)s) AND timestamp >= %(since_{{number}})s AND timestamp < %(until_{{number}})s
   AND (%(app)s::text IS NULL OR app_name = %(app)s) AND coalesce(classroom_id = ANY(%(within)s), true)
-"""  # noqa: S608 - constants alone
+"""
 _OF_HOURS = f"""
-SELECT student_id, metric_type, n, total, right_answers, last_received
+SELECT student_id, app_name, metric_type, n, total, right_answers, last_received
 FROM {hours.TABLE}
 WHERE student_id = ANY(%(students)s) AND hour >= %(begin)s AND hour < %(end)s
   AND (%(app)s::text IS NULL OR app_name = %(app)s)
   AND (classroom_id = '{hours.NO_CLASS}' OR coalesce(classroom_id = ANY(%(within)s), true))
 """  # noqa: S608 - constants alone
 _TOTALS = """
-SELECT metric_type, CASE WHEN metric_type IN ('answer', 'hint') THEN sum(n) ELSE sum(total) END, sum(n)::bigint,
+SELECT {by}, CASE WHEN metric_type IN ('answer', 'hint') THEN sum(n) ELSE sum(total) END, sum(n)::bigint,
   sum(right_answers)::bigint, max(last_received), array_agg(student_id::text)
 FROM (
-  SELECT student_id, metric_type, sum(n) AS n, sum(total) AS total, sum(right_answers) AS right_answers,
+  SELECT student_id, {by}, sum(n) AS n, sum(total) AS total, sum(right_answers) AS right_answers,
     max(last_received) AS last_received
-  FROM ({parts}) AS part GROUP BY student_id, metric_type
-) AS of_student GROUP BY metric_type ORDER BY metric_type
+  FROM ({parts}) AS part GROUP BY student_id, {by}
+) AS of_student GROUP BY {by} ORDER BY {by}
 """
+# The bounds of the whole list let the planner leave out the partitions of other days.
+_OF_PERIOD = f"""{_ROWS}
+WHERE student_id = ANY(period.student_ids) AND timestamp >= period.since AND timestamp < period.until
+  AND timestamp >= %(since)s AND timestamp < %(until)s AND coalesce(classroom_id = period.classroom_id, true)
+"""
+_TOTALS_BY_APP = f"""
+SELECT period.place, totals.* FROM jsonb_to_recordset(%(periods)s::jsonb)
+  AS period (place int, classroom_id uuid, since timestamptz, until timestamptz, student_ids text[]),
+LATERAL ({_TOTALS.format(by="app_name, metric_type", parts=_OF_PERIOD)}) AS totals
+"""  # noqa: S608 - constants alone
 _LAST = "SELECT max(last_received) FROM ({parts}) AS part"
 
 
@@ -394,7 +419,34 @@ def totals_of(
     Answers and hints are counted, because their values are a verdict and a level. Other values are summed.
     """
     parts, params = _activity_sql(student_ids, since, until, app_name, within)
-    rows = [_TypeTotal(*row) for row in _fetch_all(_TOTALS.format(parts=parts), params)]
+    rows = _fetch_all(_TOTALS.format(by="metric_type", parts=parts), params)
+    return _totals([_TypeTotal(*row) for row in rows])
+
+
+def totals_by_app(periods: Sequence[Period]) -> dict[tuple[Period, str], Totals]:
+    """Return the totals of each period in each app that has metrics in it, by period and app name.
+
+    Metrics that were attributed to another class are excluded. It takes one query, which reads no rollups.
+    """
+    if not periods:
+        return {}
+    numbered = [one._asdict() | {"place": place} for place, one in enumerate(periods)]
+    params = {
+        "periods": msgspec.json.encode(numbered).decode(),
+        "since": min(one.since for one in periods),
+        "until": max(one.until for one in periods),
+    }
+    # The planner cannot see who the students are, and may assume that each has as many rows as one who floods
+    # the table. Any plan but the primary key's would read everybody's rows again for each period.
+    with without_prepared_statements(), prefer_index_scans():
+        rows = _fetch_all(_TOTALS_BY_APP, params)
+    found = defaultdict(list)
+    for place, app_name, *row in rows:
+        found[periods[place], app_name].append(_TypeTotal(*row))
+    return {key: _totals(of_app) for key, of_app in found.items()}
+
+
+def _totals(rows: Sequence[_TypeTotal]) -> Totals:
     return Totals(
         pupils=frozenset(student_id for row in rows for student_id in row.student_ids),
         counts={row.metric_type: float(row.total) for row in rows},
