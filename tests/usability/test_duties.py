@@ -49,11 +49,18 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.selectors import activity
-from usability.snapshots import AGAIN_AFTER, Window, take_imported, window_before
+from usability.snapshots import AGAIN_AFTER, Window, take_imported, take_snapshot, window_before
 from usability.storage import hours, partitions
 from usability.storage.partitions import existing_days, partition_name
 from usability.worker import ownership
-from usability.worker.duties import BATCH_IDS_KEPT, CLASSES_A_STEP, Duties, forget_old_rows, upkeep
+from usability.worker.duties import (
+    BATCH_IDS_KEPT,
+    CLASSES_A_STEP,
+    SNAPSHOTS_EVERY,
+    Duties,
+    forget_old_rows,
+    upkeep,
+)
 
 pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
@@ -97,6 +104,21 @@ def test_snapshots_are_taken_for_a_limited_number_of_classes_per_step(monkeypatc
 
     assert [len(some) for some in taken] == [CLASSES_A_STEP, CLASSES_A_STEP, 1]
     assert list(itertools.chain(*taken)) == classes
+
+
+def test_round_with_no_snapshot_due_is_one_statement(room, now, django_assert_num_queries):
+    rooms = [Classroom.objects.create(school=room.school, name=str(n)) for n in range(2 * CLASSES_A_STEP)]
+    for one, ago in itertools.product(rooms, (dt.timedelta(), AGAIN_AFTER)):
+        take_snapshot(one, APP, *window_before(now - ago))
+    classes, earlier = [one.pk for one in rooms], now - SNAPSHOTS_EVERY
+    detect_until(now)
+    duties = Duties(earlier)
+    for _ in range(2):  # the first round looks for missed snapshots
+        duties.step(held=[3], classroom_ids=classes, now=earlier)
+
+    with django_assert_num_queries(1):
+        for _ in classes:
+            duties.step(held=[3], classroom_ids=classes, now=now)
 
 
 def missed_lesson(room, now):

@@ -187,10 +187,15 @@ class Duties:
 
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Take the snapshots of the next few classrooms. A new round starts only when all have had their turn."""
-        due = self._left.get("snapshots") or list(classroom_ids)
+        due = self._left.get("snapshots") or self._classrooms_due(classroom_ids, now)
         batch, self._left["snapshots"] = due[:CLASSES_A_STEP], due[CLASSES_A_STEP:]
         missed = self._catch_up(set(batch) - self._caught_up, now)
         return missed + snapshots.take_due(batch, now=now, behind=set(batch) - self._caught_up)
+
+    def _classrooms_due(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
+        """Return the classrooms of a new round: those that lack a snapshot, or still await their backfill."""
+        lacking = {classroom_id for classroom_id, _ in snapshots.find_due(classroom_ids, now=now)}
+        return [one for one in classroom_ids if one in lacking or one not in self._caught_up]
 
     def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Backfill the snapshots from before the last gap, for classrooms where detection has passed those windows.
