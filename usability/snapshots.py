@@ -169,11 +169,16 @@ def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, no
     """
     begin, end = start_of(now - REBUILD) + WINDOW, window_before(before)[1]
     starts = [begin + place * WINDOW for place in range((end - begin) // WINDOW)]
-    is_final = Q(updated_at__range=(F("window_end") + AGAIN_AFTER, before))
     existing = ClassroomMetricsSnapshot.objects.filter(classroom__in=classroom_ids, window_start__in=starts)
-    kept = _windows_of(existing.filter(is_final | Q(snapshot_data__has_key="is_imported")))
-    used = totals_by_app(_periods(list(itertools.product(classroom_ids, starts))))
-    return _store({key: totals for key, totals in used.items() if _window_of(*key) not in kept})
+    final = existing.watched().filter(
+        window_end=F("window_start") + WINDOW, updated_at__range=(F("window_end") + AGAIN_AFTER, before)
+    )
+    missed = set(itertools.product(classroom_ids, starts)).difference(
+        final.values_list("classroom_id", "window_start")
+    )
+    imported = _windows_of(existing.filter(snapshot_data__has_key="is_imported"))
+    used = totals_by_app(_periods(missed))
+    return _store({key: totals for key, totals in used.items() if _window_of(*key) not in imported})
 
 
 def take_imported(windows: Collection[Window]) -> None:

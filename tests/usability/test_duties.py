@@ -23,6 +23,7 @@ from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
 from gaia_site.models import IdempotencyRecord
+from tests.plans import rows_read
 from tests.polling import eventually
 from usability import services
 from usability.ingest.endpoint import _conninfo
@@ -49,10 +50,12 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.selectors import activity
-from usability.snapshots import AGAIN_AFTER, Window, take_imported, take_snapshot, window_before
+from usability.snapshots import AGAIN_AFTER, Window, take_imported, take_missed, take_snapshot, window_before
 from usability.storage import hours, partitions
 from usability.storage.partitions import existing_days, partition_name
+from usability.stream_partition import PARTITIONS
 from usability.worker import ownership
+from usability.worker.classrooms import partition_of_classroom
 from usability.worker.duties import (
     BATCH_IDS_KEPT,
     CLASSES_A_STEP,
@@ -156,22 +159,50 @@ def test_final_snapshot_waits_until_detection_has_passed_its_window(room, now):
 
 
 @pytest.mark.parametrize(
-    ("held", "after_minutes", "windows"),
-    [([3], 1, 0), ([3, 4], 1, 3), ([3], 20, 3), ([3], 180, 0)],
-    ids=["not while it goes on", "after a take-over", "after it stood still", "not beyond two hours"],
+    ("regained", "after_minutes", "windows"),
+    [(None, 1, 0), ("another", 1, 0), ("its own", 1, 3), (None, 20, 3), (None, 180, 0)],
+    ids=[
+        "not while it goes on",
+        "not after a takeover of other classes",
+        "after a takeover",
+        "after it stood still",
+        "not beyond two hours",
+    ],
 )
 def test_missed_snapshots_are_sought_again_only_after_a_takeover_or_a_stall(
-    room, now, held, after_minutes, windows
+    room, now, monkeypatch, regained, after_minutes, windows
 ):
+    monkeypatch.setattr("usability.worker.duties.FIRST", -1)  # the class may be in any partition
+    own = partition_of_classroom(room.pk)
+    held = {"its own": own, "another": (own + 1) % PARTITIONS}
     later = now + dt.timedelta(minutes=after_minutes)
     detect_until(later)
     duties = Duties(now)
-    all_turns(duties, room, now, held=[3])
+    all_turns(duties, room, now, held=held.values())
     missed_lesson(room, now)
+    duties.step(held=[number for name, number in held.items() if name != regained], classroom_ids=[], now=now)
 
-    all_turns(duties, room, later, held=held)
+    all_turns(duties, room, later, held=held.values())
 
     assert room.snapshots.count() == windows
+
+
+def test_missed_snapshots_wait_for_the_end_of_a_takeover(room, now):
+    missed_lesson(room, now)
+    detect_until(now - dt.timedelta(seconds=15))
+
+    all_turns(Duties(now), room, now, held=[3])
+
+    assert not room.snapshots.exists()
+
+
+def test_snapshot_catch_up_reads_no_metrics_of_windows_that_have_their_final_snapshot(room, now):
+    missed_lesson(room, now)
+    assert take_missed([room.pk], before=now, now=now) == 3
+    soon, before = timezone.now(), rows_read("usability_metrics")
+
+    assert take_missed([room.pk], before=soon, now=soon) == 0
+    assert rows_read("usability_metrics") == before
 
 
 def test_snapshot_catch_up_keeps_imported_and_final_snapshots(room, now):

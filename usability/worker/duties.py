@@ -42,7 +42,7 @@ from usability.services.alerts import expire_alerts
 from usability.services.hands import pass_on_hands
 from usability.services.pupil_data import erase_gone
 from usability.storage import hours, partitions
-from usability.stream_partition import partition_of
+from usability.worker.classrooms import partition_of_classroom
 from usability.xapi import store as xapi
 
 if TYPE_CHECKING:
@@ -180,9 +180,11 @@ class Duties:
                 self._failed.discard(name)
 
     def _note_gap(self, held: Collection[int], now: dt.datetime) -> None:
-        """Restart the snapshot backfill after gaining a partition or stalling, since windows may have been missed."""
-        if not self._held.issuperset(held) or abs(now - self._stepped_at) > snapshots.WINDOW:
-            self._tending_since, self._caught_up = now, set()
+        """Restart the snapshot backfill of gained partitions, or of all after a stall: they may have missed windows."""
+        has_stalled = abs(now - self._stepped_at) > snapshots.WINDOW
+        if gained := set(held) if has_stalled else set(held) - self._held:
+            self._tending_since = now
+            self._caught_up = {one for one in self._caught_up if partition_of_classroom(one) not in gained}
         self._held, self._stepped_at = set(held), now
 
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
@@ -198,15 +200,16 @@ class Duties:
         return [one for one in classroom_ids if one in lacking or one not in self._caught_up]
 
     def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
-        """Backfill the snapshots from before the last gap, for classrooms where detection has passed those windows.
+        """Backfill the snapshots from before the last gap, for classrooms where detection has passed its end.
 
-        Detection must go first, because a snapshot counts the signals in its window.
+        Detection must go first, because a snapshot counts the signals in its window, and the backfill would slow
+        down a takeover.
         """
         if not classroom_ids:
             return 0
-        _, end = snapshots.window_before(self._tending_since)
-        judged = set(StreamPartition.objects.filter(cursor_received_at__gte=end).values_list("pk", flat=True))
-        ready = [one for one in classroom_ids if partition_of(classroom_id=str(one), student_id="") in judged]
+        up_to_date = StreamPartition.objects.filter(cursor_received_at__gte=self._tending_since)
+        judged = set(up_to_date.values_list("pk", flat=True))
+        ready = [one for one in classroom_ids if partition_of_classroom(one) in judged]
         taken = snapshots.take_missed(ready, before=self._tending_since, now=now)
         self._caught_up.update(ready)
         return taken
