@@ -170,10 +170,11 @@ def test_admin_pages_load_cleanly_pass_axe_and_fit_a_tablet(page: Page, demo: De
     assert broken == {}
 
 
-def test_classroom_and_api_key_forms_have_no_axe_violations(desk: Page, demo: Demo) -> None:
+def test_classroom_api_key_and_group_forms_have_no_axe_violations(desk: Page, demo: Demo) -> None:
     for address in (
         f"/admin/usability/classroom/{demo.classroom_id}/change/",
         "/admin/gaia_site/apikey/add/",
+        "/admin/auth/group/add/",
     ):
         desk.goto(address)
 
