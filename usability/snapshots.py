@@ -49,8 +49,9 @@ _MEASURED = (
     "snapshot_data",
     "updated_at",
 )
+# The app's name is made an expression to keep the planner off its index, which would read a day of everybody's rows.
 _OF_CLASS = """
-student_id = ANY(wanted.student_ids) AND app_name = wanted.app_name
+student_id = ANY(wanted.student_ids) AND app_name || '' = wanted.app_name
 AND coalesce(classroom_id = wanted.classroom_id, true)
 """
 # The interventions are read once for the whole batch, since no index finds those of one class in one window.
@@ -100,24 +101,18 @@ class _Reactions(NamedTuple):
 
 
 def take_snapshot(
-    classroom: Classroom,
-    app_name: str,
-    window_start: dt.datetime,
-    window_end: dt.datetime,
-    *,
-    is_imported: bool = False,
+    classroom: Classroom, app_name: str, window_start: dt.datetime, window_end: dt.datetime
 ) -> ClassroomMetricsSnapshot:
     """Create or replace the snapshot of this classroom, app and window. Rates without data are None.
 
     `average_frustration_level` is the mean of each student's worst severity (0 for none, 1 for low, up to 4
-    for critical) over the students who were active or had a signal in the window. `is_imported` is recorded
-    in `snapshot_data`: no detector has seen such a window, so its lack of signals means nothing. Raises
-    ValueError unless the window ends after it starts.
+    for critical) over the students who were active or had a signal in the window. Raises ValueError
+    unless the window ends after it starts.
     """
     if window_end <= window_start:
         raise ValueError(f"the window must end after it begins ({window_start}), but ends at {window_end}")
     window = Window(classroom.pk, app_name, window_start.astimezone(dt.UTC))
-    _take_windows([window], length=window_end - window.start, is_imported=is_imported)
+    _take_windows([window], length=window_end - window.start, is_imported=False)
     return ClassroomMetricsSnapshot.objects.get(
         classroom=classroom, app_name=app_name, window_start=window_start, window_end=window_end
     )
@@ -184,7 +179,8 @@ def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, no
 def take_imported(windows: Collection[Window]) -> None:
     """Take the snapshots of imported windows.
 
-    One that a worker took is kept, as it shows the class as it was then.
+    They have `is_imported` in `snapshot_data`: no detector has seen such a window, so its lack of signals means
+    nothing. One that a worker took is kept, as it shows the class as it was then.
     """
     # In order of time, so that a batch reads few daily partitions.
     in_order = sorted(windows, key=lambda one: one.start)

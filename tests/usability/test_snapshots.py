@@ -11,6 +11,7 @@ from django.db import IntegrityError, connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 from usability_lessons import APP, Lesson
 
+from tests.plans import execute, rows_read, use_scratch_table
 from tests.polling import eventually
 from usability import selectors, snapshots
 from usability.models import (
@@ -210,6 +211,22 @@ def test_import_longer_than_a_batch_gets_every_snapshot(room, begin):
     snapshots.take_imported({Window(room.pk, APP, start) for start in starts})
 
     assert room.snapshots.count() == len(starts)
+
+
+def test_snapshot_does_not_read_the_signals_of_other_students_in_a_popular_app(room, now):
+    use_scratch_table("frustration_events")
+    execute(
+        "INSERT INTO frustration_events (id, student_id, app_name, event_type, severity, detected_at, ended_at)"
+        " SELECT gen_random_uuid(), 'p' || mod(n * 7, 3001), CASE WHEN mod(n, 5) > 0 THEN %s ELSE 'a' || mod(n, 199) END,"
+        " 'pace', 'low', at, at FROM generate_series(1, 30000) n, LATERAL (SELECT now() - n * interval '3 s' AS at) x",
+        APP,
+    )
+    execute("ANALYZE frustration_events")
+    Lesson(room, window_before(now)[0]).answers("p0", "+").store()
+    before = rows_read("frustration_events")
+
+    assert snapshots.take_due([room.pk], now=now) == 1
+    assert rows_read("frustration_events") - before < 500
 
 
 def test_no_app_gets_its_snapshot_if_that_of_another_cannot_be_stored(room, now):
