@@ -27,7 +27,7 @@ from usability_lessons import (
 from usability import effects, selectors, services
 from usability.ingest import direct
 from usability.ingest.decode import Rules, validate_values
-from usability.ingest.rows import rows_with_ids
+from usability.ingest.rows import least_id, rows_with_ids
 from usability.ingest.stream import FIELD, key_of
 from usability.models import (
     Classroom,
@@ -599,6 +599,17 @@ def test_detection_resumes_after_a_clock_that_was_a_day_ahead_is_corrected(room)
 
     assert TeacherDashboardAlert.objects.open().filter(student="p1", alert_type="accuracy").exists()
     assert StreamPartition.objects.filter(cursor_received_at__gt=timezone.now()).count() == 0
+
+
+def test_state_that_starts_afresh_after_a_clock_correction_claims_no_earlier_rows(room):
+    lesson = Lesson(room, begin_of_lesson())
+    worker, clock = worked_a_day_ahead(room, lesson.begin)
+    worker.rooms[room.pk].folded_ids += least_id(lesson.at(86_400 + 59)).bytes
+    keypress = lesson.does(1, "p1", "keypress")
+
+    run_until(worker, clock, lesson.at(5), before_step=arriving(lesson.rows))
+
+    assert worker.rooms[room.pk].folded_ids == keypress.id.bytes
 
 
 def test_detection_works_while_one_web_process_has_a_clock_ten_minutes_ahead(room):

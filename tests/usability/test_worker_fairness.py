@@ -34,6 +34,7 @@ from usability.worker import loop as worker_module
 from usability.worker import room as room_module
 from usability.worker.classrooms import partition_of_classroom
 from usability.worker.hands import raised_hands
+from usability.worker.stored_stream import DELIVERED_WITHIN
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -1065,11 +1066,11 @@ def test_checkpoint_lists_only_the_latest_ids_and_the_successor_reads_the_others
     assert folded == ids[-25:-kept]
 
 
-def test_checkpoint_that_is_written_with_a_class_card_lists_the_rows_that_raised_the_card(room):
+def test_checkpoint_that_is_written_with_a_class_card_lists_the_latest_rows_of_that_step(room):
     lesson = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3"):
         lesson.answers(student_id, "-----", every_s=10, item="8")
-    ids = {row.id.bytes for row in lesson.rows}
+    ids = {row.id.bytes for row in lesson.rows if row.received_at > lesson.at(60) - DELIVERED_WITHIN}
     lesson.store()
     clock = Clock(lesson.at(60))
 
@@ -1078,6 +1079,49 @@ def test_checkpoint_that_is_written_with_a_class_card_lists_the_rows_that_raised
     assert room.alerts.filter(alert_type="class_stuck").exists()
     listed = stored_rows.ids_in(checkpoints.load(room.pk, clock.now).folded_ids)
     assert set(listed) == ids
+
+
+def test_room_holds_a_bounded_number_of_ids_between_checkpoints(room, monkeypatch):
+    monkeypatch.setattr(limits, "FOLDED_IDS", 10)
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 100, begin_s=1)
+    lesson.store()
+    worker = worker_at(Clock(lesson.at(5)))
+
+    worker.step()
+
+    assert len(worker.rooms[room.pk].folded_ids) == 10 * stored_rows.ID_BYTES
+
+
+def test_room_forgets_the_ids_of_a_finished_lesson(room):
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 10, begin_s=1)
+    lesson.store()
+    clock = Clock(lesson.at(2))
+    worker = worker_at(clock)
+
+    run_until(worker, clock, lesson.at(700), step_s=20)
+
+    assert not worker.rooms[room.pk].folded_ids
+
+
+def test_successor_that_pages_through_missed_rows_still_leaves_out_those_in_the_checkpoint(
+    room, monkeypatch, folded
+):
+    monkeypatch.setattr(limits, "FOLDED_IDS", 20)
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 5, begin_s=20, within_s=5)
+    clock = stopped_after(lesson, 30)
+    keys(lesson, "p1", 50, begin_s=6, within_s=4)
+    missed = [row.id.bytes for row in lesson.rows]
+    lesson.store()
+    folded.clear()
+    monkeypatch.setattr(limits, "PAGE_ROWS", 20)
+    monkeypatch.setattr(limits, "FEW_ROWS", 1)
+
+    run_until(worker_at(clock, "second"), clock, lesson.at(40), step_s=1)
+
+    assert folded == missed
 
 
 def test_watermarks_advance_in_the_step_that_sets_up_the_last_room(room, other_room, monkeypatch):

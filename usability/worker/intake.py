@@ -14,12 +14,11 @@ from usability.ingest.rows import SETTLE, least_id, next_rows_of_class
 from usability.ingest.stream import StreamRow
 from usability.worker import limits
 from usability.worker.ownership import CLOCK_AHEAD
+from usability.worker.room import Room, latest_ids
 from usability.worker.stored_stream import StoredStream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
-
-    from usability.worker.room import Room
 
 log = logging.getLogger("gaia.detection")
 
@@ -127,6 +126,6 @@ def _unread_rows(room: Room, now: dt.datetime, limit: int, *, unordered: bool = 
         until=now + CLOCK_AHEAD,
         late=room.policy.late,
         limit=limit,
-        without=room.folded_ids_after(room.unread_after),
+        without=latest_ids(room.folded_ids, after=room.unread_after),
         unordered=unordered,
     )

@@ -24,6 +24,6 @@ FAR_BEHIND_ROWS = 5_000
 # If this many rows are waiting nonetheless, every room with more than a minimal slice leaves the stream, and
 # no further room is set up.
 WAITING_MAX = 250_000
-# The most ids of folded rows that a checkpoint keeps. A successor reads the other recent rows again, and the fold
-# skips them as duplicates.
+# The most ids of folded rows that a checkpoint lists. A room holds up to twice as many. A successor reads the other
+# recent rows again, and the fold skips them as duplicates.
 FOLDED_IDS = 20_000

@@ -21,6 +21,8 @@ from usability.worker.ownership import CLOCK_AHEAD
 from usability.worker.stored_stream import DELIVERED_WITHIN
 
 if TYPE_CHECKING:
+    from collections.abc import Buffer
+
     from usability.detection.classroom import ClassroomState
     from usability.worker.decisions import WritableDecision
 
@@ -47,7 +49,7 @@ class Room:
     - `left_stream_at`: when it last left the stream. It has received everything that the stream delivered
       before then.
     - `due_ms`: when its state will next change through the passage of time alone.
-    - `folded_ids`: the concatenated ids of the latest rows in its state. Each checkpoint drops the older ones.
+    - `folded_ids`: the concatenated ids of the latest rows in its state.
     - `set_up_rows`: how many rows it read when it was set up, until its first slice has been tried.
     - `worked_s`: when it last had anything to fold.
     - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
@@ -99,15 +101,11 @@ class Room:
         begins_at = moment_of(self.unread_after)
         return begins_at if begins_at <= self.left_stream_at + SETTLE else None
 
-    def folded_ids_after(self, after: uuid.UUID) -> bytes:
-        """Return those of `folded_ids` that are above `after`, or the last `limits.FOLDED_IDS` of them."""
-        first, latest = after.bytes, self.folded_ids[-limits.FOLDED_IDS * ID_BYTES :]
-        return b"".join([row_id for row_id in ids_in(latest) if row_id > first])
-
     def take_checkpoint(self) -> Checkpoint:
-        """Forget the ids of the rows that a successor would not read again, and return the room's checkpoint."""
-        self.folded_ids[:] = kept = self.folded_ids_after(replay_after(self.state))
-        return Checkpoint(self.state, kept)
+        """Return the room's checkpoint, and forget the ids that it does not list."""
+        checkpoint = _checkpoint_of(self.state, self.folded_ids)
+        self.folded_ids = bytearray(checkpoint.folded_ids)
+        return checkpoint
 
     def has_work(self, until_ms: int) -> bool:
         """Return whether folding up to `until_ms` would do more than advance the room's clock."""
@@ -121,6 +119,8 @@ class Room:
         """Continue from `result`, whose decisions must have been committed."""
         self.state, self.waiting, self.locked_since_s = result.state, result.waiting, None
         self.folded_ids += result.folded_ids
+        if len(self.folded_ids) > 2 * limits.FOLDED_IDS * ID_BYTES:
+            self.folded_ids = bytearray(latest_ids(self.folded_ids, after=replay_after(self.state)))
         self.due_ms, self.set_up_rows = room_fold.next_due_ms(result.state), 0
         self.left_behind_s = at_s if result.waiting else None
         if result.is_up_to_date:
@@ -147,7 +147,7 @@ class FoldResult(msgspec.Struct, frozen=True):
     @property
     def checkpoint(self) -> Checkpoint:
         """A checkpoint of the room as it will be once it adopts this result."""
-        return Checkpoint(self.state, bytes(self.room.folded_ids) + self.folded_ids)
+        return _checkpoint_of(self.state, self.room.folded_ids + self.folded_ids)
 
     @property
     def is_up_to_date(self) -> bool:
@@ -171,6 +171,16 @@ class FoldResult(msgspec.Struct, frozen=True):
 def replay_after(state: ClassroomState) -> uuid.UUID:
     """Return the id up to which every row had been delivered when the room was in this state."""
     return least_id(from_ms(state.clock_ms) - DELIVERED_WITHIN)
+
+
+def latest_ids(joined: Buffer, *, after: uuid.UUID) -> bytes:
+    """Return the highest `limits.FOLDED_IDS` of the concatenated ids that are above `after`."""
+    first = after.bytes
+    return b"".join(sorted([row_id for row_id in ids_in(joined) if row_id > first])[-limits.FOLDED_IDS :])
+
+
+def _checkpoint_of(state: ClassroomState, folded_ids: Buffer) -> Checkpoint:
+    return Checkpoint(state, latest_ids(folded_ids, after=replay_after(state)))
 
 
 def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
