@@ -73,7 +73,7 @@ services:
 
   postgres:
     <<: *service
-    image: timescale/timescaledb:2.29.2-pg17
+    image: timescale/timescaledb:2.32.3-pg17
     command: [postgres, -c, max_connections=200] # each GAIA process opens up to DATABASE_POOL_MAX (10)
     environment:
       POSTGRES_USER: gaia
