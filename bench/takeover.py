@@ -2,8 +2,8 @@
 
 Two workers share the classes, whose students send as in `bench.folding`. One worker is killed. At that moment a
 student in each of forty classes requests help, and then another once a second for ten seconds. The takeover is
-complete when the watermark of every partition is past the kill and less than three seconds old. Workers write
-watermarks every two seconds, so that figure is up to two seconds too high. Goal: 5 s.
+complete when the watermark of every partition is past the kill and less than three seconds old. A worker writes
+watermarks when it has loaded its last class, and otherwise every two seconds. Goal: 5 s.
 
 Run: python -m bench.takeover [--classes 400] [--runs 3]
 """
