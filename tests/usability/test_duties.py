@@ -261,31 +261,36 @@ def test_duty_failing_gauge_clears_on_success_or_when_the_duty_moves_away(room, 
     assert failing() == 0
 
 
-def test_snapshot_error_in_one_class_is_reported_and_other_batches_continue(monkeypatch, caplog):
+def test_class_whose_snapshot_fails_is_reported_and_delays_the_rest_of_its_batch_by_one_round(
+    monkeypatch, caplog
+):
     classes = [uuid.uuid4() for _ in range(3 * CLASSES_A_STEP)]
-    poisoned, taken = {classes[CLASSES_A_STEP]}, []
+    poisoned, taken = {classes[CLASSES_A_STEP + 1]}, []
 
     def take_due(some, **_):
         if poisoned & set(some):
             raise OverflowError
-        taken.extend(some)
+        taken.append(some)
         return len(some)
 
-    def failing_after_each_step(now):
-        for _ in range(3):
-            duties.step(held=[3], classroom_ids=classes, now=now)
-            yield REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "snapshots"})
+    def run_round(minutes):
+        """Return the batches that were taken, and whether the duty then counts as failing."""
+        taken.clear()
+        for _ in classes:
+            duties.step(held=[3], classroom_ids=classes, now=now + dt.timedelta(minutes=minutes))
+        return taken, REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "snapshots"})
 
     monkeypatch.setattr("usability.snapshots.take_due", take_due)
     now = timezone.now()
     duties = Duties(now)
+    first, second, third = map(list, itertools.batched(classes, CLASSES_A_STEP, strict=True))
 
-    assert list(failing_after_each_step(now))[-1] == 1
-    assert taken == classes[:CLASSES_A_STEP] + classes[-CLASSES_A_STEP:]
+    assert run_round(0) == ([first, third], 1)
     assert [one.exc_info[0] for one in caplog.records if one.msg == "duty_failed"] == [OverflowError]
-    assert list(failing_after_each_step(now + dt.timedelta(minutes=1))) == [1, 1, 1]
+    assert run_round(1) == ([first, *([one] for one in second if one not in poisoned), third], 1)
     poisoned.clear()
-    assert list(failing_after_each_step(now + dt.timedelta(minutes=2))) == [1, 1, 0]
+    assert run_round(2)[1] == 0
+    assert run_round(3) == ([first, second, third], 0)
 
 
 def test_hourly_rollup_reports_a_duty_failure_only_at_its_shortest_step(room, monkeypatch):

@@ -8,6 +8,7 @@ owner of a partition, so only one worker runs it, and each is idempotent.
 import datetime as dt
 import logging
 from collections import defaultdict
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from axes.models import AccessAttempt, AccessLog
@@ -116,6 +117,7 @@ class Duties:
         self._held: set[int] = set()
         self._stepped_at = self._tending_since = started_at
         self._caught_up: set[uuid.UUID] = set()
+        self._in_failed_batch: set[uuid.UUID] = set()
 
     def step(self, *, held: Collection[int], classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> bool:
         """Run the most overdue duty, if any, and return whether it changed anything.
@@ -188,11 +190,18 @@ class Duties:
         self._held, self._stepped_at = set(held), now
 
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
-        """Take the snapshots of the next few classrooms. A new round starts only when all have had their turn."""
+        """Take the snapshots of the next few classrooms. A new round starts only when all have had their turn.
+
+        The classrooms of a batch that failed have their next turns alone, so that only the cause keeps failing.
+        """
         due = self._left.get("snapshots") or self._classrooms_due(classroom_ids, now)
-        batch, self._left["snapshots"] = due[:CLASSES_A_STEP], due[CLASSES_A_STEP:]
-        missed = self._catch_up(set(batch) - self._caught_up, now)
-        return missed + snapshots.take_due(batch, now=now, behind=set(batch) - self._caught_up)
+        batch = list(takewhile(lambda one: one not in self._in_failed_batch, due[:CLASSES_A_STEP])) or due[:1]
+        self._left["snapshots"] = due[len(batch) :]
+        self._in_failed_batch.update(batch)
+        taken = self._catch_up(set(batch) - self._caught_up, now)
+        taken += snapshots.take_due(batch, now=now, behind=set(batch) - self._caught_up)
+        self._in_failed_batch.difference_update(batch)
+        return taken
 
     def _classrooms_due(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
         """Return the classrooms of a new round: those that lack a snapshot, or still await their backfill."""
