@@ -25,7 +25,7 @@ from usability.ingest.stream import FIELD, Entry, StreamRow, decode_entry, key_o
 from usability.ingest.transaction import write_group
 from usability.models import Classroom, Enrollment, School, Student
 from usability.querysets import moment_of
-from usability.stream_partition import PARTITIONS, partition_of
+from usability.stream_partition import PARTITIONS, partition_of, partition_of_classroom
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -117,9 +117,7 @@ async def test_stream_is_partitioned_by_class_or_by_student_if_unassigned(
         for row in entry.rows
     }
     assert {rows[name].classroom for name in ("ada", "ben", "cleo")} == {str(room.pk)}
-    assert {where[name] for name in ("ada", "ben", "cleo")} == {
-        partition_of(classroom_id=str(room.pk), student_id="")
-    }
+    assert {where[name] for name in ("ada", "ben", "cleo")} == {partition_of_classroom(room.pk)}
     assert rows["stranger"].classroom == ""
     assert where["stranger"] == partition_of(classroom_id="", student_id="stranger")
 

@@ -41,7 +41,7 @@ from usability.models import (
 )
 from usability.selectors import live_signal
 from usability.services.access_log import VISIT
-from usability.stream_partition import partition_of
+from usability.stream_partition import partition_of_classroom
 
 pytestmark = pytest.mark.django_db
 
@@ -727,7 +727,7 @@ def test_halted_note_is_shown_when_no_worker_owns_the_class(
 ):
     monkeypatch.setattr("usability.worker.ownership.LEASE", dt.timedelta(minutes=10))
     until, judged = (one and timezone.now() + dt.timedelta(seconds=one) for one in (lease_s, judged_s))
-    partition = partition_of(classroom_id=str(classroom.pk), student_id="")
+    partition = partition_of_classroom(classroom.pk)
     StreamPartition.objects.create(partition=partition, until=until, cursor_received_at=judged)
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()

@@ -42,7 +42,7 @@ from usability.models import (
 )
 from usability.policies import to_ms
 from usability.selectors.live import is_detection_halted
-from usability.stream_partition import PARTITIONS, partition_of
+from usability.stream_partition import PARTITIONS, partition_of_classroom
 from usability.worker import ownership
 from usability.worker.loop import Worker
 
@@ -850,7 +850,7 @@ def test_two_workers_share_the_partitions_and_take_over_from_each_other(room):
 def class_in_partition(school: School, partition: int) -> Classroom:
     """Create a class in this partition, with one student who has the name of the class."""
     ids = (uuid.UUID(int=number) for number in itertools.count())
-    pk = next(one for one in ids if partition_of(classroom_id=str(one), student_id="") == partition)
+    pk = next(one for one in ids if partition_of_classroom(one) == partition)
     classroom = Classroom.objects.create(pk=pk, school=school, name=f"in-{partition}")
     classroom.enrollments.create(student=Student.objects.create(student_id=classroom.name, school=school))
     return classroom

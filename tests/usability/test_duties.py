@@ -53,9 +53,8 @@ from usability.selectors import activity
 from usability.snapshots import AGAIN_AFTER, Window, take_imported, take_missed, take_snapshot, window_before
 from usability.storage import hours, partitions
 from usability.storage.partitions import existing_days, partition_name
-from usability.stream_partition import PARTITIONS
+from usability.stream_partition import PARTITIONS, partition_of_classroom
 from usability.worker import ownership
-from usability.worker.classrooms import partition_of_classroom
 from usability.worker.duties import (
     BATCH_IDS_KEPT,
     CLASSES_A_STEP,

@@ -29,10 +29,10 @@ from usability.models import (
     Student,
 )
 from usability.policies import to_ms
+from usability.stream_partition import partition_of_classroom
 from usability.worker import checkpoints, intake, limits
 from usability.worker import loop as worker_module
 from usability.worker import room as room_module
-from usability.worker.classrooms import partition_of_classroom
 from usability.worker.hands import raised_hands
 from usability.worker.stored_stream import DELIVERED_WITHIN
 

@@ -13,7 +13,7 @@ from usability.ingest.stream import KEEP_MS
 from usability.models import FrustrationEvent
 from usability.policies import from_ms
 from usability.push import SEND_TIMEOUT_S
-from usability.stream_partition import partition_of
+from usability.stream_partition import partition_of_classroom
 from usability.worker.loop import WATERMARK_EVERY_S, Worker
 from usability.worker.ownership import LEASE, RENEW_EVERY_S
 from usability.worker.stored_stream import POLL_EVERY_S, REDIS_TIMEOUT_S
@@ -52,7 +52,7 @@ def told(
     Return its events, and whether the step had enough replies for the stall to happen.
     """
     clock, answers = Clock(lesson.begin), itertools.count()
-    partition = partition_of(classroom_id=str(lesson.classroom.pk), student_id="")
+    partition = partition_of_classroom(lesson.classroom.pk)
     store, numbers = arriving(lesson.rows), itertools.count(1)
 
     def ingest(now: dt.datetime) -> None:

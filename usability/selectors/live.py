@@ -26,7 +26,7 @@ from usability.selectors.shapes import (
     Working,
 )
 from usability.selectors.signals import HELP_TYPES, in_order, roster_of, severity_of, signal_of, with_people
-from usability.stream_partition import partition_of
+from usability.stream_partition import partition_of_classroom
 from usability.worker import ownership
 
 if TYPE_CHECKING:
@@ -95,8 +95,7 @@ def is_detection_halted(classroom_id: uuid.UUID) -> bool:
 
     That means that no worker is running, or that PostgreSQL is not accepting writes.
     """
-    partition = partition_of(classroom_id=str(classroom_id), student_id="")
-    return not ownership.is_served(partition, max_lag=HALTED_AFTER)
+    return not ownership.is_served(partition_of_classroom(classroom_id), max_lag=HALTED_AFTER)
 
 
 @compiled_once

@@ -7,12 +7,12 @@ interpreted if that differs from the previous one.
 import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import lru_cache
 
 from django.db import connection
 
 from usability.ingest.rows import ids_in
-from usability.stream_partition import partition_of
+from usability.stream_partition import partition_of_classroom
 
 _IDS = """
 SELECT coalesce(string_agg(uuid_send(id), '' ORDER BY id) FILTER (WHERE NOT is_archived), ''),
@@ -44,9 +44,3 @@ def _interpret(current: bytes, archived: bytes, partitions: frozenset[int]) -> C
         return frozenset(one for one in ids if partition_of_classroom(one) in partitions)
 
     return Classrooms(in_partitions(current), in_partitions(archived))
-
-
-@cache  # called in every transaction for each classroom that is not loaded yet
-def partition_of_classroom(classroom_id: uuid.UUID) -> int:
-    """Return the partition that a classroom's metrics are in."""
-    return partition_of(classroom_id=str(classroom_id), student_id="")

@@ -43,7 +43,7 @@ from usability.services.alerts import expire_alerts
 from usability.services.hands import pass_on_hands
 from usability.services.pupil_data import erase_gone
 from usability.storage import hours, partitions
-from usability.worker.classrooms import partition_of_classroom
+from usability.stream_partition import partition_of_classroom
 from usability.xapi import store as xapi
 
 if TYPE_CHECKING:

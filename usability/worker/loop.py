@@ -45,8 +45,9 @@ from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id
 from usability.ingest.stream import KEEP_MS
 from usability.models import DetectionWorker
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
+from usability.stream_partition import partition_of_classroom
 from usability.worker import checkpoints, decisions, limits, ownership
-from usability.worker.classrooms import classrooms_in, partition_of_classroom
+from usability.worker.classrooms import classrooms_in
 from usability.worker.hands import raised_hands
 from usability.worker.intake import Intake, waiting_count
 from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
