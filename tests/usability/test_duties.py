@@ -186,6 +186,27 @@ def test_missed_snapshots_are_sought_again_only_after_a_takeover_or_a_stall(
     assert room.snapshots.count() == windows
 
 
+def test_final_snapshot_waits_for_a_class_that_has_fallen_behind_without_a_takeover(room, now, monkeypatch):
+    lesson = Lesson(room, window_before(now - dt.timedelta(minutes=30))[0])
+    clock = Clock(lesson.at(-10))
+    monkeypatch.setattr("django.utils.timezone.now", clock)  # for the time at which a snapshot was taken
+    worker, duties = worker_at(clock), Duties(clock.now)
+
+    def do_duties(at):
+        all_turns(duties, room, at, held=[3])
+
+    run_until(worker, clock, lesson.at(60), step_s=30, before_step=do_duties)
+    lesson.answers("p1", "++------", begin_s=100).store()
+    while clock.now < lesson.at(1200):  # Detection makes no progress.
+        clock.now += dt.timedelta(minutes=1)
+        do_duties(clock.now)
+    assert room.snapshots.get().struggling_student_count == 0
+
+    run_until(worker, clock, lesson.at(1320), step_s=30, before_step=do_duties)
+
+    assert room.snapshots.get().struggling_student_count == 1
+
+
 def test_missed_snapshots_wait_for_the_end_of_a_takeover(room, now):
     missed_lesson(room, now)
     detect_until(now - dt.timedelta(seconds=15))

@@ -186,8 +186,18 @@ class Duties:
         has_stalled = abs(now - self._stepped_at) > snapshots.WINDOW
         if gained := set(held) if has_stalled else set(held) - self._held:
             self._tending_since = now
-            self._caught_up = {one for one in self._caught_up if partition_of_classroom(one) not in gained}
+            self._caught_up -= self._caught_up_in(gained)
         self._held, self._stepped_at = set(held), now
+
+    def _note_lag(self, now: dt.datetime) -> None:
+        """Restart the backfill of classrooms whose detection lags so far that a final snapshot could lack signals."""
+        lagging = StreamPartition.objects.filter(cursor_received_at__lt=now - snapshots.WINDOW)
+        if classroom_ids := self._caught_up_in(set(lagging.values_list("pk", flat=True))):
+            self._tending_since = now
+            self._caught_up -= classroom_ids
+
+    def _caught_up_in(self, partition_numbers: set[int]) -> set[uuid.UUID]:
+        return {one for one in self._caught_up if partition_of_classroom(one) in partition_numbers}
 
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Take the snapshots of the next few classrooms. A new round starts only when all have had their turn.
@@ -195,10 +205,13 @@ class Duties:
         The classrooms of a batch that failed have their next turns alone, so that only the cause keeps failing.
         """
         due = self._left.get("snapshots") or self._classrooms_due(classroom_ids, now)
+        if not due:
+            return 0
         batch = list(takewhile(lambda one: one not in self._in_failed_batch, due[:CLASSES_A_STEP])) or due[:1]
         self._left["snapshots"] = due[len(batch) :]
         self._in_failed_batch.update(batch)
         taken = self._catch_up(set(batch) - self._caught_up, now)
+        self._note_lag(now)
         taken += snapshots.take_due(batch, now=now, behind=set(batch) - self._caught_up)
         self._in_failed_batch.difference_update(batch)
         return taken
