@@ -33,6 +33,7 @@ from usability.models import (
     Classroom,
     DetectionWorker,
     FrustrationEvent,
+    HelpRequest,
     RoomCheckpoint,
     School,
     StreamPartition,
@@ -640,6 +641,51 @@ def test_successor_ignores_a_cursor_left_by_a_clock_that_was_ahead(room):
     run_until(worker_at(clock, "w2"), clock, lesson.at(40))
 
     assert TeacherDashboardAlert.objects.filter(student="p2", alert_type="help").exists()
+
+
+def stopped_ahead(room, *, lead_s: int) -> Lesson:
+    """Run and stop a worker whose clock is `lead_s` ahead. Return a lesson that begins then, by the right clock."""
+    ahead = Lesson(room, begin_of_lesson()).answers("p0", "+")
+    clock = Clock(ahead.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, ahead.at(10), before_step=arriving(ahead.rows))
+    worker.stop()
+    return Lesson(room, ahead.at(10 - lead_s))
+
+
+def asks(lesson: Lesson, seconds: float, student_id: str, *, withdraws: bool = False) -> None:
+    """Store a help request as ingest does: as a metric, and as a row of its own."""
+    metric = lesson.does(seconds, student_id, "help_request", 0 if withdraws else 1)
+    lesson.store()
+    HelpRequest.objects.create(
+        id=metric.id,
+        student_id=student_id,
+        classroom=lesson.classroom,
+        app_name=APP,
+        requested_at=metric.timestamp,
+        done_at=metric.received_at if withdraws else None,
+    )
+
+
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+@pytest.mark.parametrize(
+    ("lead_s", "is_still_ahead"), [*itertools.product([30, 120, 280], [True, False]), (400, False)]
+)
+def test_takeover_from_a_clock_that_was_ahead_loses_no_help_request(
+    room, lead_s, is_still_ahead, has_checkpoint
+):
+    lesson = stopped_ahead(room, lead_s=lead_s)
+    if not has_checkpoint:
+        RoomCheckpoint.objects.all().delete()
+    for seconds, student_id in enumerate(["p1", "p2", "p3"], 1):
+        asks(lesson, seconds, student_id)
+    asks(lesson, 4, "p3", withdraws=True)
+    clock = Clock(lesson.at(40 + lead_s * is_still_ahead))
+
+    run_until(worker_at(clock, "w2"), clock, clock.now + dt.timedelta(seconds=15))
+
+    cards = room.alerts.open().filter(alert_type="help")
+    assert sorted(cards.values_list("student_id", flat=True)) == ["p1", "p2"]
 
 
 def test_cursor_slightly_ahead_of_the_database_clock_never_moves_back(room):

@@ -132,6 +132,30 @@ def next_rows_of_class(
         return [_stream_row(row) for row in cursor.fetchall()]
 
 
+_WITHOUT_CARD = f"""
+SELECT {_COLUMNS} FROM (
+  SELECT asking.* FROM (
+    SELECT DISTINCT ON (student_id, app_name) * FROM usability_helprequest
+    WHERE classroom_id = %(classroom)s AND id > %(after)s AND id <= %(last)s
+    ORDER BY student_id, app_name, requested_at DESC, id DESC
+  ) request, LATERAL (
+    SELECT * FROM usability_metrics
+    WHERE student_id = request.student_id AND "timestamp" = request.requested_at AND id = request.id LIMIT 1
+  ) asking WHERE alert_id IS NULL AND done_at IS NULL AND asking.classroom_id = %(classroom)s
+) requests ORDER BY id
+"""  # noqa: S608 - constants alone
+
+
+def requests_without_card(classroom_id: uuid.UUID, *, after: uuid.UUID, last: uuid.UUID) -> list[StreamRow]:
+    """Return the rows of a class's pending help requests that have no card, with ids in (`after`, `last`].
+
+    Only each student's latest request in each app is considered, so one that was withdrawn is left out.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute(_WITHOUT_CARD, {"classroom": classroom_id, "after": after, "last": last})
+        return [_stream_row(row) for row in cursor.fetchall()]
+
+
 def least_id(moment: dt.datetime) -> uuid.UUID:
     """Return a lower bound for the ids of all rows received at or after `moment`."""
     return uuid.UUID(int=max(0, int(moment.timestamp() * 1000)) << 80)

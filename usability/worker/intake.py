@@ -10,8 +10,9 @@ import uuid
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from usability.ingest.rows import SETTLE, least_id, next_rows_of_class
+from usability.ingest.rows import SETTLE, least_id, next_rows_of_class, requests_without_card
 from usability.ingest.stream import StreamRow
+from usability.querysets import moment_of
 from usability.worker import limits
 from usability.worker.ownership import CLOCK_AHEAD
 from usability.worker.room import Room, latest_ids
@@ -35,12 +36,21 @@ class Intake:
 
         A larger backlog is left for `catch_up`. Reading its first page here would delay the rooms that are
         not set up yet.
+
+        If the hosts' clocks differ, a row can have an earlier id than those that the checkpoint lacks. Help requests
+        must not be lost to that, so they are sought further back.
         """
         self._stream.mark_ids_seen(room.folded_ids)
+        if room.hand_ms:
+            assert room.unread_after is not None
+            earliest = least_id(moment_of(room.unread_after) - CLOCK_AHEAD)
+            room.waiting = requests_without_card(room.classroom_id, after=earliest, last=room.unread_after)
+            self._stream.mark_seen(room.waiting, now)
         rows = _unread_rows(room, now, limits.FEW_ROWS, unordered=True)
         if len(rows) < limits.FEW_ROWS:
             self._stream.mark_seen(rows, now)
-            room.waiting, room.unread_after = rows, None
+            room.waiting += rows
+            room.unread_after = None
             room.set_up_rows = len(room.waiting)
 
     def catch_up(self, rooms: Collection[Room], now: dt.datetime) -> None:

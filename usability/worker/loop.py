@@ -55,7 +55,7 @@ from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped
 from usability.worker.stored_stream import StoredStream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Container, Iterable, Iterator, Mapping
     from concurrent.futures import Executor
 
 
@@ -293,8 +293,9 @@ class Worker:
         due = [classroom_id for classroom_id, after_s in self._to_set_up.items() if after_s <= at_s]
         if not due or waiting_count(self.rooms.values()) >= limits.WAITING_MAX:
             return
+        hands = raised_hands(due, now)
         if len(due) > 1:
-            due = self._by_urgency(due, now)[:SET_UP_ROOMS]
+            due = self._by_urgency(due, hands, now)[:SET_UP_ROOMS]
         policies = room_policies(due, now)
         ends_s = self._monotonic_s() + SET_UP_S
         most_rows = min(limits.WAITING_MAX, waiting_count(self.rooms.values()) + limits.SET_UP_ROWS)
@@ -305,13 +306,16 @@ class Worker:
                 del self._to_set_up[classroom_id]
                 lease = self.held.get(partition_of_classroom(classroom_id))
                 if lease is not None and classroom_id in policies:
-                    self._set_up_room(classroom_id, lease, policies[classroom_id], now)
+                    self._set_up_room(
+                        classroom_id, lease, policies[classroom_id], hands.get(classroom_id, 0), now
+                    )
         if not self._to_set_up:  # The watermarks were held back until now.
             self._watermarks.last_s = float("-inf")
 
-    def _by_urgency(self, classroom_ids: list[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
+    def _by_urgency(
+        self, classroom_ids: list[uuid.UUID], with_hands: Container[uuid.UUID], now: dt.datetime
+    ) -> list[uuid.UUID]:
         """Sort classrooms: first those with a help request that has no card yet, then those that are in a lesson."""
-        with_hands = raised_hands(classroom_ids, now)
         if self._activity_reads.fires(ACTIVITY_EVERY_S):
             self._in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
         return sorted(classroom_ids, key=lambda one: (one not in with_hands, one not in self._in_a_lesson))
@@ -321,6 +325,7 @@ class Worker:
         classroom_id: uuid.UUID,
         lease: Lease,
         policy: RoomPolicy,
+        hand_ms: int,
         now: dt.datetime,
     ) -> None:
         """Load a room from its checkpoint, or start it empty, and begin to read its rows."""
@@ -328,7 +333,6 @@ class Worker:
         REBUILDS.labels("checkpoint" if checkpoint else "rows").inc()
         state, folded_ids = checkpoint or (room_fold.start(str(classroom_id)), b"")
         at_s = self._monotonic_s()
-        is_watermark_ahead = lease.watermark is not None and lease.watermark > now + CLOCK_AHEAD
         room = self.rooms[classroom_id] = Room(
             classroom_id,
             lease.partition,
@@ -339,7 +343,8 @@ class Worker:
             worked_s=at_s if state.desks else float("-inf"),
             checkpoint_due_s=at_s + IDLE_CHECKPOINT_EVERY_S,
             due_ms=room_fold.next_due_ms(state),
-            previous_watermark=None if is_watermark_ahead else lease.watermark,
+            previous_watermark=_trusted_watermark(lease, now, has_hand=bool(hand_ms)),
+            hand_ms=hand_ms,
             folded_ids=bytearray(folded_ids),
             unread_after=replay_after(state) if checkpoint else least_id(now - REBUILD),
         )
@@ -553,6 +558,16 @@ class Worker:
         ROOMS.set(len(self.rooms))
         WAITING.set(waiting_count(self.rooms.values()))
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
+
+
+def _trusted_watermark(lease: Lease, now: dt.datetime, *, has_hand: bool) -> dt.datetime | None:
+    """Return how far a room may assume that the previous owner has written its decisions, or None if not at all.
+
+    A help request without a card may be a sign that the watermark was set by a clock that runs ahead.
+    """
+    if lease.watermark is None or lease.watermark > now + CLOCK_AHEAD:
+        return None
+    return lease.watermark - CLOCK_AHEAD if has_hand else lease.watermark
 
 
 def _skip_idle(rooms: list[Room], until_ms: int) -> list[Room]:

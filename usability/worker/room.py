@@ -53,7 +53,8 @@ class Room:
     - `set_up_rows`: how many rows it read when it was set up, until its first slice has been tried.
     - `worked_s`: when it last had anything to fold.
     - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
-    - `hand_ms`: the receipt time of the latest help request without a card that was found while it was behind.
+    - `hand_ms`: the receipt time of the latest help request without a card that was found when it was set up or
+      while it was behind.
     """
 
     classroom_id: uuid.UUID
