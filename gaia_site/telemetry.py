@@ -31,6 +31,8 @@ REQUEST_SECONDS = Histogram(
 REQUESTS_OPEN = Gauge("gaia_http_requests_open", "HTTP requests being answered")
 REQUESTS_WAITING = Gauge("gaia_http_requests_waiting", "HTTP requests that wait for a seat", ["area"])
 REQUESTS_SHED = Counter("gaia_http_requests_shed_total", "HTTP requests that found no seat", ["area"])
+CLOCK = Gauge("gaia_clock_seconds", "The Unix time by the clock of this process")
+CLOCK.set_function(time.time)
 
 
 def exposition() -> tuple[bytes, str]:

@@ -41,6 +41,22 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: []}
 
+  - name: one clock is ahead, one is behind, and a third only seems so during slow scrapes
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'gaia_clock_seconds{job="gaia-web", instance="w"}', values: 30+60x20}
+      - {series: 'gaia_clock_seconds{job="gaia-node", instance="a"}', values: -3+60x20}
+      - {series: 'gaia_clock_seconds{job="gaia-worker", instance="d"}', values: 0.1+60x14 909+60x5}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="GaiaClockWrong", instance="w"}', value: 1}
+          - {labels: '{alertname="GaiaClockWrong", instance="a"}', value: 1}
+
   - name: no process is running
     interval: 1m
     promql_expr_test:

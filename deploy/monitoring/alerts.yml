@@ -12,6 +12,12 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The {{ $labels.loop }} loop at {{ $labels.instance }} hangs."}
+      # A sample's timestamp is the start of its scrape by Prometheus' clock. A slow scrape adds to the difference.
+      - alert: GaiaClockWrong
+        expr: abs(gaia_clock_seconds{job=~"gaia-.+"} - timestamp(gaia_clock_seconds{job=~"gaia-.+"})) > 2
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The clock at {{ $labels.instance }} differs from Prometheus' by more than 2 s."}
       # Writes that fit into existing pages still succeed, so a full disk may cause too few 5xx for the error-rate alert.
       - alert: GaiaDatabaseFull
         expr: sum(increase(gaia_database_disk_full_total{job=~"gaia-.+"}[10m])) > 0
