@@ -691,6 +691,18 @@ def test_seats_can_be_swapped_and_a_taken_seat_error_names_its_occupant(as_alice
     assert taken.context["seat_error"] == ("s-0", "seat D4 is taken by Thandi Zulu")
 
 
+@pytest.mark.parametrize("part", ["rules", "seats"])
+def test_refused_save_is_reported_above_the_forms_without_the_previous_success(as_alice, classroom, part):
+    after_a_save = save(as_alice, classroom, burst="5").url
+    assert "Saved at" in as_alice.get(after_a_save).text
+
+    answer = as_alice.post(after_a_save, rules(burst="44") | {"part": part, "seat:s-0": "1A"})
+
+    assert answer.status_code == 422
+    assert "Saved at" not in answer.text
+    assert "Not saved yet" in answer.text.partition('id="pause-form"')[0]
+
+
 def test_saving_seats_keeps_a_co_teachers_concurrent_change(as_alice, classroom, bob):
     page = page_of(as_alice, classroom, "settings").content.decode()
     table = dict(re.findall(r'name="((?:seat|was):[^"]+)" value="([^"]*)"', page))

@@ -175,7 +175,8 @@ def _render_settings(
         "columns": columns,
         "places": places,
         "is_paused": bool(current.classroom.paused_until and current.classroom.paused_until > now),
-        "saved": request.GET.get("saved", ""),
+        # The forms post to the page's own address, which may still name an earlier save.
+        "saved": request.GET.get("saved", "") if request.method == "GET" else "",
         "now": now,
         "section": "settings",
         **extra,
