@@ -48,7 +48,7 @@ function show() {
   document.getElementById("off-map").hidden = unseated.children.length === 0;
   const changed = inputs.filter((input) => input.value !== initialSeats.get(input)).length;
   const counter = document.getElementById("seat-changes");
-  counter.textContent = changed ? `${changed} ${counter.dataset.words}` : "";
+  counter.textContent = changed ? `${counter.dataset.words} ${changed}` : "";
 }
 
 function pick(input) {

@@ -217,7 +217,7 @@ def test_budget_preview_updates_while_typing(teacher: Page, demo: Demo) -> None:
 
     teacher.get_by_label("at most at once").fill("")
 
-    expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
+    expect(teacher.locator("#budget-hint")).to_contain_text("Enter two numbers")
 
 
 def test_budget_preview_catches_up_with_the_last_entry_on_a_slow_network(teacher: Page, demo: Demo) -> None:
@@ -232,7 +232,7 @@ def test_budget_preview_catches_up_with_the_last_entry_on_a_slow_network(teacher
 
     held[0].continue_()
 
-    expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
+    expect(teacher.locator("#budget-hint")).to_contain_text("Enter two numbers")
 
 
 def test_budget_preview_follows_an_entry_that_was_kept_over_a_pause(teacher: Page, demo: Demo) -> None:
@@ -245,7 +245,7 @@ def test_budget_preview_follows_an_entry_that_was_kept_over_a_pause(teacher: Pag
         with teacher.expect_navigation():
             teacher.locator("#pause-form button").click()
 
-        expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
+        expect(teacher.locator("#budget-hint")).to_contain_text("Enter two numbers")
 
 
 def test_back_to_the_settings_shows_what_a_co_teacher_has_saved_since(teacher: Page, demo: Demo) -> None:
@@ -283,7 +283,7 @@ def test_saving_one_part_of_the_settings_keeps_what_was_entered_in_the_others(
         expect(reminders).to_have_count(2)
         save(teacher, "Save changes", "rules")
         expect(reminders).to_have_text("Your changes to the seats are not saved yet.")
-        expect(teacher.locator("#seat-changes")).to_contain_text("changes not saved")
+        expect(teacher.locator("#seat-changes")).to_contain_text("Changes not saved")
         save(teacher, "Save seats", "seats")
 
         expect(reminders).to_have_count(0)
@@ -384,7 +384,7 @@ def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: P
     teacher.keyboard.press("Enter")
 
     expect(teacher.locator("#seat-status")).to_have_text(f"{name} sits at A{row}.")
-    expect(teacher.locator("#seat-changes")).to_contain_text("1 changes not saved")
+    expect(teacher.locator("#seat-changes")).to_contain_text("Changes not saved: 1")
     teacher.get_by_role("button", name="Save seats").click()
     teacher.wait_for_url("**/?saved=seats")
     expect(teacher.locator(f"[data-place=A{row}]")).to_have_accessible_description(name)

@@ -736,7 +736,7 @@ def test_budget_preview_replays_the_last_two_weeks(as_alice, classroom, history)
 
     assert "0 would have interrupted you" in little.content.decode()
     assert "6 would have interrupted you" in much.content.decode()
-    assert "Fill in all three numbers" in wrong.content.decode()
+    assert "Enter two numbers" in wrong.content.decode()
 
 
 @pytest.mark.parametrize(("class_hours", "rate"), [(1 / 12, None), (2.0, 1.5)])

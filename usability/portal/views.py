@@ -206,7 +206,7 @@ TOASTS = {
     "on-my-way": gettext_lazy("You are on your way to %(name)s"),
     "helped": gettext_lazy("Noted: you helped %(name)s"),
     "dismiss": gettext_lazy("Noted as not a problem: %(name)s"),
-    "snooze": gettext_lazy("%(name)s is snoozed for 10 min"),
+    "snooze": gettext_lazy("Snoozed for 10 min: %(name)s"),
     "undo": gettext_lazy("Undone: %(name)s"),
 }
 ALREADY_ON_THE_WAY = gettext_lazy("%(helper)s is already on the way to %(name)s")
@@ -250,7 +250,7 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
         helper = next((user for user in helpers if user not in (None, who)), None)
     sentence = ALREADY_ON_THE_WAY if helper else TOASTS[verb]
     context = {
-        "sentence": sentence % {"name": _name_on_toast(signal), "helper": name_of(helper)},
+        "sentence": sentence % {"name": _name_on_toast(signal, verb), "helper": name_of(helper)},
         # An alert that a person has closed, as with the first tap of a double tap, has no card for a visit.
         "about": Card(signal).subject if alerts[0].closed_by_id else Card(signal).key,
         "undo": steps and reverse("portal:act", args=[classroom_id, steps[0].alert_id, "undo"]),
@@ -287,8 +287,10 @@ def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpRes
     return render(request, "portal/_toast.html", context)
 
 
-def _name_on_toast(signal: Signal) -> str:
-    return signal.pupil.short_name if signal.pupil else _("the class")
+def _name_on_toast(signal: Signal, verb: str) -> str:
+    if signal.pupil:
+        return signal.pupil.short_name
+    return _("the class") if verb in ("on-my-way", "helped") else _("the Whole class card")
 
 
 def _parse_moment(text: str) -> datetime | None:

@@ -109,7 +109,8 @@ _ORDER = (
 _FOR_COMPARISON = "reference"
 
 
-SYMBOLS = {"bad": "critical", "warn": "medium", "calm": "info"}
+# These are not the icons of the severities, because a tone says how the teacher was told.
+SYMBOLS = {"bad": "bell", "warn": "bell-off", "calm": "info"}
 
 
 @dataclass(frozen=True, slots=True)
