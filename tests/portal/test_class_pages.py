@@ -25,6 +25,7 @@ from usability.models import (
     SatisfactionRating,
     Student,
     StudentAccess,
+    TeacherDashboardAlert,
     UnhelpedMoment,
 )
 from usability.policies import LONGEST_INTERVAL_S, profile_of, quiet_until
@@ -750,6 +751,19 @@ def test_budget_preview_omits_the_hourly_rate_for_minutes_of_data(class_hours, r
 
 
 # ---------------------------------------------------------------- the pupil's page
+
+
+def test_timeline_and_export_keep_a_finding_that_ended_before_its_episode(as_alice, classroom, history):
+    streak, share = "14 wrong answers in a row", "4 of the last 10 answers right"
+    details = {"reason": share, "findings": [{"reason": streak}, {"reason": share}, "not a finding"]}
+    FrustrationEvent.objects.update(details=details)
+    TeacherDashboardAlert.objects.update(details=details)
+
+    timeline = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"]), {"span": "week"})
+    export = page_of(as_alice, classroom, "signals-csv", period="weeks")
+
+    assert f">{share}; {streak}<" in timeline.text
+    assert next(csv.DictReader(io.StringIO(export.text)))["reason"] == f"{share}; {streak}"
 
 
 def test_student_page_describes_the_effect_of_help(as_alice, classroom, history):

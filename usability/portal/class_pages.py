@@ -23,6 +23,7 @@ from usability.portal.decorators import teacher_page
 from usability.portal.forms import CUSTOM, OFFERED, BudgetForm, RulesForm, initial_data
 from usability.selectors.live import MAP_ROWS, map_size_of, seat_names
 from usability.selectors.settings import ClassSettings, quiet_in_words
+from usability.selectors.signals import all_reasons
 from usability.selectors.trends import EXPORTED_MAX, end_of
 
 PAUSE_MINUTES_MAX = 120
@@ -108,7 +109,7 @@ def _csv_row(alert: TeacherDashboardAlert, name: str, seat: str) -> tuple[str, .
         alert.app_name,
         alert.alert_type,
         str(alert.details.get("severity") or alert.severity),
-        str(alert.details.get("reason", "")),
+        all_reasons(str(alert.details.get("reason", "")), alert.details),
         alert.state,
         "yes" if alert.is_interrupting else "no",
         ", ".join(intervention.kind for intervention in helped),

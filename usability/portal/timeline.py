@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from usability.portal import charts, words
 from usability.querysets import EVENT_SEVERITY_RANK
 from usability.selectors.shapes import Bucket, Episode, StudentPage
+from usability.selectors.signals import all_reasons
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +182,7 @@ def rows_of(page: StudentPage) -> tuple[Row, ...]:
             episode.started_at,
             episode.ended_at or page.until,
             _("Signal"),
-            episode.reason,
+            all_reasons(episode.reason, episode.details),
             "" if episode.event_type == "help" else episode.severity,  # as on its card
         )
         for episode in page.episodes

@@ -144,6 +144,18 @@ def signal_of(
     )
 
 
+def all_reasons(latest: str, details: Mapping[str, Any]) -> str:
+    """Join an episode's latest reason and those of the other findings in its `details`.
+
+    Its severity never falls, so it may be due to a finding that has since ended.
+    """
+    reasons = [latest]
+    match details:
+        case {"findings": [*findings]}:
+            reasons += (str(one["reason"]) for one in findings if isinstance(one, dict) and one.get("reason"))
+    return "; ".join(dict.fromkeys(reasons))
+
+
 def _with_usual(strip: Strip | None, details: Mapping[str, Any]) -> Strip | None:
     """Add the student's usual range of corrections to `strip`, if a finding in `details` contains it."""
     match details:
