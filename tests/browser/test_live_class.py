@@ -491,6 +491,21 @@ def test_undo_on_the_student_page_aborts_a_pending_fragment_request(
     expect(page.locator("#now").get_by_role("button", name="On my way")).to_be_visible()
 
 
+def test_help_given_on_the_student_page_appears_in_its_timeline_without_a_reload(page_of_pupil: Page) -> None:
+    page = page_of_pupil
+    table = page.get_by_role("region", name="The timeline as a table")
+    table.evaluate("region => { region.isOriginal = true; }")
+
+    page.locator("#now").get_by_text("I helped").click()
+    page.get_by_role("button", name="Explained it").click()
+
+    expect(table).to_contain_text("Help given")
+    expect(page.locator("#timeline .c-mark")).to_have_count(1)
+    assert table.evaluate("region => region.isOriginal"), (
+        "a new element would lose its focus and scroll position"
+    )
+
+
 def test_menu_on_the_student_page_stays_open_when_the_card_refreshes(page_of_pupil: Page) -> None:
     page = page_of_pupil
     page.route("**/fragment/**", held_back)

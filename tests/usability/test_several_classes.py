@@ -544,7 +544,7 @@ def test_activity_strip_has_no_marks_from_another_lesson(room, science, alice, r
 
     for page in (
         selectors.live_class(room.pk, who=alice),
-        selectors.student_now("p1", who=alice, **two_lessons),
+        selectors.student_page("p1", who=alice, **two_lessons),
     ):
         assert [mark.kind for mark in page.signals[0].strip.marks] == ["right", "right"]
 

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import re
-from collections.abc import Callable
 from dataclasses import astuple
 from datetime import datetime, timedelta
 from functools import cache, partial
@@ -41,7 +40,7 @@ from usability.portal.decorators import teacher_page
 from usability.portal.pacing import one_at_a_time
 from usability.portal.words import HELP_KINDS
 from usability.selectors.live import is_detection_halted, map_size_of
-from usability.selectors.shapes import LiveClass, Signal, StudentNow
+from usability.selectors.shapes import LiveClass, Signal
 from usability.selectors.signals import name_of, roster_of
 from usability.selectors.visits import visits_to_note
 
@@ -307,12 +306,9 @@ def _parse_moment(text: str) -> datetime | None:
 @teacher_page
 def student(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
     """Show a student's open signals, timeline and interventions, up to the `until` parameter or now."""
-    context = _student_context(request, classroom_id, student_id, selectors.student_page)
+    context = _student_context(request, classroom_id, student_id)
     services.log_access(request.user, student_id=student_id, action="view_timeline")
-    page = context["page"]
     context |= {
-        "chart": timeline.chart_of(page),
-        "rows": timeline.rows_of(page),
         "spans": timeline.SPANS,
         "why": _why_context(request, classroom_id, student_id, context["now"]),
         "section": "student",
@@ -328,18 +324,16 @@ def student_fragment(request: HttpRequest, classroom_id: UUID, student_id: str) 
     The access is logged unless a recent entry covers it, because the fragment can be requested without the
     page.
     """
-    context = _student_context(request, classroom_id, student_id, selectors.student_now)
+    context = _student_context(request, classroom_id, student_id)
     services.log_continued_access(request.user, student_id=student_id, action="view_timeline")
     return render(request, "portal/_student.html", context)
 
 
-def _student_context(
-    request: HttpRequest, classroom_id: UUID, student_id: str, selector: Callable[..., StudentNow]
-) -> dict[str, Any]:
+def _student_context(request: HttpRequest, classroom_id: UUID, student_id: str) -> dict[str, Any]:
     now = timezone.now()
     until = min(now, _parse_moment(request.GET.get("until", "")) or now)
     span = timeline.span_of(request.GET.get("span", ""))
-    page = selector(
+    page = selectors.student_page(
         student_id,
         who=request.user,
         since=until - span.length,
@@ -353,6 +347,8 @@ def _student_context(
         "classroom": request.classroom,
         "page": page,
         "cards": cards_of(page.signals),
+        "chart": timeline.chart_of(page),
+        "rows": timeline.rows_of(page),
         "span": span,
         "now": now,
         "intervention_kinds": HELP_KINDS.items(),

@@ -10,7 +10,7 @@ from usability.selectors.explain import student_why
 from usability.selectors.live import classrooms_of, live_class, past_classrooms_of
 from usability.selectors.settings import budget_preview, class_settings
 from usability.selectors.signals import alerts_after, cursor_of, help_request_state, live_signal
-from usability.selectors.students import student_buckets, student_now, student_page
+from usability.selectors.students import student_buckets, student_page
 from usability.selectors.trends import exported_signals, trends
 
 __all__ = [
@@ -33,7 +33,6 @@ __all__ = [
     "snapshots",
     "struggling",
     "student_buckets",
-    "student_now",
     "student_page",
     "student_why",
     "trends",

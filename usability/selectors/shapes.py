@@ -273,8 +273,8 @@ class Rating:
 
 
 @dataclass(frozen=True, slots=True)
-class StudentNow:
-    """The part of a student's page that a teacher's action can change: open signals, episodes and help."""
+class StudentPage:
+    """Everything that a student's page shows for one time range."""
 
     pupil: Pupil
     classroom_ids: tuple[UUID, ...]
@@ -283,12 +283,6 @@ class StudentNow:
     signals: tuple[Signal, ...]
     episodes: tuple[Episode, ...]
     interventions: tuple[Help, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class StudentPage(StudentNow):
-    """Everything that a student's page shows for one time range."""
-
     bucket_s: int
     buckets: tuple[Bucket, ...]
     ratings: tuple[Rating, ...]

@@ -13,7 +13,7 @@ from usability.effects import INSUFFICIENT
 from usability.errors import Invalid
 from usability.models import Enrollment, FrustrationEvent, Intervention, SatisfactionRating
 from usability.selectors.activity import buckets_of, last_received_of, strips_of
-from usability.selectors.shapes import Bucket, Effect, Episode, Help, Rating, StudentNow, StudentPage
+from usability.selectors.shapes import Bucket, Effect, Episode, Help, Rating, StudentPage
 from usability.selectors.signals import in_order, name_of, pupil_of, signal_of, with_people
 
 if TYPE_CHECKING:
@@ -25,48 +25,6 @@ BUCKETS_WANTED = 60
 # Bucket lengths that are easy to read off an axis.
 NICE_S = (15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14_400, 43_200, 86_400)
 ROWS_LIMIT = 500
-
-
-def student_now(
-    student_id: str,
-    *,
-    who: Any,
-    since: dt.datetime,
-    until: dt.datetime,
-    app_name: str | None = None,
-    classroom_id: uuid.UUID | None = None,
-    now: dt.datetime | None = None,
-) -> StudentNow:
-    """Return the student's open signals, and the episodes and interventions in the time range.
-
-    The seat is the one in `classroom_id`, even if the student has left that class. Otherwise it is the one in
-    the class that the student joined first. Raise `NotFound` if `who` may not see the student.
-    """
-    student = access.get_student(who, student_id)
-    classrooms = access.visible_classrooms(who).values("pk")
-    asked_for = Q(ended_on=None) | Q(classroom=classroom_id)
-    enrollments = list(
-        Enrollment.objects.filter(asked_for, student=student, classroom__in=classrooms).order_by(
-            F("ended_on").desc(nulls_first=True), "created_at", "id"
-        )
-    )
-    enrollments.sort(key=lambda one: one.classroom_id != classroom_id)
-    pupil = pupil_of(student_id, student.display_name, enrollments[0].seat if enrollments else "")
-    of_app = {} if app_name is None else {"app_name": app_name}
-    alerts = list(with_people(access.visible_alerts(who).filter(student=student, **of_app).open()))
-    now = now or timezone.now()
-    strips = strips_of([student_id], until=now, within=access.classes_within(who)) if alerts else {}
-    return StudentNow(
-        pupil=pupil,
-        classroom_ids=tuple(one.classroom_id for one in enrollments),
-        since=since,
-        until=until,
-        signals=tuple(in_order(signal_of(alert, {student_id: pupil}, strips) for alert in alerts)),
-        episodes=tuple(episodes_of(student_id, who=who, since=since, until=until, app_name=app_name)),
-        interventions=tuple(
-            interventions_of(student_id, who=who, since=since, until=until, app_name=app_name)
-        ),
-    )
 
 
 def student_page(
@@ -83,21 +41,26 @@ def student_page(
 ) -> StudentPage:
     """Return everything that a student's page shows for the time range.
 
-    `app_name` excludes other apps, whereas `metric_type` filters only the buckets. Raise `NotFound` if `who`
-    may not see the student.
+    `app_name` excludes other apps, whereas `metric_type` filters only the buckets. The seat is the one in
+    `classroom_id`, even if the student has left that class. Otherwise it is the one in the class that the student
+    joined first. Raise `NotFound` if `who` may not see the student.
     """
-    now = now or timezone.now()
-    current = student_now(
-        student_id,
-        who=who,
-        since=since,
-        until=until,
-        app_name=app_name,
-        classroom_id=classroom_id,
-        now=now,
+    student = access.get_student(who, student_id)
+    classrooms = access.visible_classrooms(who).values("pk")
+    asked_for = Q(ended_on=None) | Q(classroom=classroom_id)
+    enrollments = list(
+        Enrollment.objects.filter(asked_for, student=student, classroom__in=classrooms).order_by(
+            F("ended_on").desc(nulls_first=True), "created_at", "id"
+        )
     )
-    bucket_s = bucket_s or bucket_for(since, until)
+    enrollments.sort(key=lambda one: one.classroom_id != classroom_id)
+    pupil = pupil_of(student_id, student.display_name, enrollments[0].seat if enrollments else "")
+    of_app = {} if app_name is None else {"app_name": app_name}
+    alerts = list(with_people(access.visible_alerts(who).filter(student=student, **of_app).open()))
+    now = now or timezone.now()
     within = access.classes_within(who)
+    strips = strips_of([student_id], until=now, within=within) if alerts else {}
+    bucket_s = bucket_s or bucket_for(since, until)
     buckets = _visible_buckets(
         student_id,
         who=who,
@@ -109,13 +72,15 @@ def student_page(
         metric_type=metric_type,
     )
     return StudentPage(
-        pupil=current.pupil,
-        classroom_ids=current.classroom_ids,
+        pupil=pupil,
+        classroom_ids=tuple(one.classroom_id for one in enrollments),
         since=since,
         until=until,
-        signals=current.signals,
-        episodes=current.episodes,
-        interventions=current.interventions,
+        signals=tuple(in_order(signal_of(alert, {student_id: pupil}, strips) for alert in alerts)),
+        episodes=tuple(episodes_of(student_id, who=who, since=since, until=until, app_name=app_name)),
+        interventions=tuple(
+            interventions_of(student_id, who=who, since=since, until=until, app_name=app_name)
+        ),
         bucket_s=bucket_s,
         buckets=tuple(buckets),
         ratings=tuple(ratings_of(student_id, who=who, since=since, until=until, app_name=app_name)),
