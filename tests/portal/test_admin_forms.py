@@ -339,6 +339,22 @@ def test_stale_classroom_form_is_refused_if_the_seat_was_taken_meanwhile(operato
     assert classroom.enrollments.get(seat="F6").student_id == "s-1"
 
 
+@pytest.mark.parametrize("field", ["seat", "student"])
+def test_duplicate_in_a_classroom_form_is_shown_on_its_row_with_the_other_entries(
+    operator, classroom, alice, field
+):
+    edited, other = classroom.enrollments.order_by("pk")[:2]
+    services.set_seats(classroom.pk, who=alice, seats={other.student_id: "F2"})
+    sent = as_opened(operator, classroom)
+    typo = {row_of(sent, edited) + field: sent[row_of(sent, other) + field]}
+
+    answer = operator.post(form_of(classroom), sent | typo | {"name": "7C"})
+
+    rows = answer.context["inline_admin_formsets"][1].formset
+    assert [(form.instance.pk, *form.errors) for form in rows if form.errors] == [(edited.pk, field)]
+    assert 'value="7C"' in answer.text
+
+
 @pytest.mark.parametrize(
     ("field", "value", "seats_left"),
     [("seat", "F1", ["F1"]), ("ended_on", "2020-01-01", ["F2"]), ("DELETE", "on", [])],

@@ -180,6 +180,25 @@ class EnrollmentForm(ChosenForm):
 class EnrollmentFormSet(NamedFormSet):
     """The enrollments of a class, in which a student can take the seat of one who moves or leaves."""
 
+    def clean(self) -> None:
+        """Refuse a student or a seat that occurs in two current rows, and keep what was entered."""
+        super().clean()
+        current = [
+            form
+            for form in self.forms
+            if form.is_valid() and not (form.cleaned_data.get("DELETE") or form.cleaned_data.get("ended_on"))
+        ]
+        for name, message in (
+            ("student", "This pupil is already in another row."),
+            ("seat", "This seat is already taken in another row."),
+        ):
+            taken = set()
+            # The error belongs on the row that was edited.
+            for form in sorted(current, key=lambda form: name in form.changed_data):
+                if (value := form.cleaned_data.get(name)) and value in taken:
+                    form.add_error(name, message)
+                taken.add(value)
+
     def save_existing_objects(self, commit: bool = True) -> list[Enrollment]:  # noqa: FBT001, FBT002
         """Free the seats that are given up first, because the database checks each row as it is saved."""
         given_up = []
