@@ -47,7 +47,10 @@ class ApiKey(models.Model):
         settings.AUTH_USER_MODEL,
         on_delete=models.CASCADE,
         related_name="api_keys",
-        help_text="The user whom the key acts for, with that user's classes and permissions.",
+        help_text=(
+            "The user whom the key acts for. A teacher key sees that user's classes, but an admin key is not "
+            "limited by its owner's permissions."
+        ),
     )
     prefix = models.CharField(max_length=16, unique=True, editable=False)
     digest = models.BinaryField(max_length=32, editable=False)

@@ -105,7 +105,10 @@ class Migration(migrations.Migration):
                 (
                     "owner",
                     models.ForeignKey(
-                        help_text="The user whom the key acts for, with that user's classes and permissions.",
+                        help_text=(
+                            "The user whom the key acts for. A teacher key sees that user's classes, but an admin key is not "
+                            "limited by its owner's permissions."
+                        ),
                         on_delete=django.db.models.deletion.CASCADE,
                         related_name="api_keys",
                         to=settings.AUTH_USER_MODEL,

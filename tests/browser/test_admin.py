@@ -304,6 +304,21 @@ def test_permission_date_and_time_pickers_have_enough_contrast_in_dark_mode(phon
         phone.keyboard.press("Escape")
 
 
+def test_reloading_the_page_of_a_new_key_creates_no_second_key(desk: Page) -> None:
+    name = f"reloaded-{uuid.uuid4().hex[:8]}"
+    desk.goto("/admin/gaia_site/apikey/add/")
+    desk.locator("#id_name").fill(name)
+    desk.locator("#id_owner").select_option(label="admin")
+    desk.locator("[name=scopes][value=agent]").check()
+    desk.locator("[name=_save]").click()
+    expect(desk.locator("#secret")).to_be_visible()
+    desk.wait_for_url("**/apikey/")
+
+    desk.reload()
+
+    expect(desk.locator("#result_list").get_by_role("link", name=name)).to_have_count(1)
+
+
 def test_operator_pauses_and_resumes_a_session(desk: Page, demo: Demo) -> None:
     name = a_session(demo)
 
