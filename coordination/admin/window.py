@@ -185,7 +185,7 @@ class Window(window.Window):
             for row, answer in zip(part, answers, strict=True):
                 if isinstance(answer, CoordinationError):
                     why = answer.detail if isinstance(answer, RejectedError) else str(answer)
-                    refusals.append(f"{row}: {why.removesuffix('.')}.")
+                    refusals.append(f"{row} was not {done}: {why.removesuffix('.')}.")
                 else:
                     changed += 1
         for refusal in refusals[:REFUSALS_SHOWN]:

@@ -285,6 +285,7 @@ def test_bulk_action_shows_five_refusals_and_counts_the_rest(site, operator, nam
     text = act(operator, "distributedtask", "requeue", *made)
 
     assert text.count('class="warning"') == 6
+    assert text.count("was not requeued: ") == 5
     assert "3 more could not be changed." in text
 
 
