@@ -27,6 +27,14 @@ def not_empty(text: str) -> str:
     return text
 
 
+def api_key(text: str) -> str:
+    """Strip white space from a key, and reject one that cannot go into a header. The error does not repeat it."""
+    key = not_empty(text.strip())
+    if not (key.isascii() and key.isprintable()):
+        raise ArgumentTypeError("has a character that no API key has: copy the key again")
+    return key
+
+
 def site_url(text: str) -> str:
     """Reject an address without http(s) and a host. Guessing the scheme could send an API key unencrypted."""
     parts = urlsplit(not_empty(text))

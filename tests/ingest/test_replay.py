@@ -498,7 +498,7 @@ def test_replay_command_posts_over_http_and_retries_after_503(site):
     out = StringIO()
     url = f"http://127.0.0.1:{site.server_port}"
 
-    call_command("replay_metrics", OURS, "--speed", "10000", "--url", url, "--key", "k-1", stdout=out)
+    call_command("replay_metrics", OURS, "--speed", "10000", "--url", url, "--key", "k-1\r", stdout=out)
 
     assert "89 metrics accepted, 0 rejected, 1 batches, 1 sent again" in out.getvalue()
     assert site.keys == {"Bearer k-1"}
@@ -743,6 +743,7 @@ def test_import_warns_about_metrics_older_than_the_retention_period(tmp_path: Pa
         (["--students", "-1"], "--students -1: must be at least 1"),
         (["--class", "7b"], "is not the id of a class"),
         (["--class", "018f0000-0000-7000-8000-000000000000"], "no pupil is enrolled"),
+        (["--key", "secret…"], "--key: has a character that no API key has: copy the key again$"),
         (["--url", "http://127.0.0.1:9"], "start the system"),
     ],
 )

@@ -19,7 +19,7 @@ from coordination.verify.cluster import THIS_VERSION, NotStarted, Version
 from coordination.verify.faults import KINDS
 from coordination.verify.history import HistoryDamaged
 from coordination.verify.network import NetworkFailed, enter_namespaces
-from gaia_site.arguments import HELP_COLUMNS, add_notes, site_url
+from gaia_site.arguments import HELP_COLUMNS, add_notes, api_key, site_url
 from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.console import Console
 
@@ -104,7 +104,7 @@ class Command(BaseCommand):
             help="check the running system at this address; injects no faults, and uses only its own sessions, tasks"
             " and locks; needs --key",
         )
-        parser.add_argument("--key", help="an API key with the scope agent, for --against")
+        parser.add_argument("--key", type=api_key, help="an API key with the scope agent, for --against")
         parser.add_argument(
             "--check",
             metavar="FOLDER",

@@ -13,7 +13,7 @@ from django.core.exceptions import ValidationError
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 
-from gaia_site.arguments import not_empty, site_url
+from gaia_site.arguments import api_key, not_empty, site_url
 from usability.models import Enrollment
 from usability.policies import from_ms, to_ms
 from usability.querysets import TIMESTAMP_AFTER_RECEIPT
@@ -70,7 +70,7 @@ class Command(BaseCommand):
             help="the site's address (default: the system started by `make run` in this checkout)",
         )
         parser.add_argument(
-            "--key", type=not_empty, help="an API key with the scope metrics:write (default: the demo's key)"
+            "--key", type=api_key, help="an API key with the scope metrics:write (default: the demo's key)"
         )
         parser.add_argument(
             "--class",
