@@ -139,6 +139,13 @@ def test_ndjson_recording_is_sorted_by_timestamp(tmp_path):
     assert [at_ms - T0 for at_ms, _ in recording(path)] == [0, 250, 500]
 
 
+def test_ndjson_timestamp_may_be_in_lower_case_as_in_the_api(tmp_path):
+    path = tmp_path / "metrics.ndjson"
+    path.write_text(json.dumps({"student_id": "a", "timestamp": rfc3339(T0).lower()}))
+
+    assert [at_ms for at_ms, _ in recording(path)] == [T0]
+
+
 def test_ndjson_may_begin_with_blank_lines(tmp_path):
     path = tmp_path / "metrics.ndjson"
     metric = {"student_id": "a", "timestamp": rfc3339(T0)}
@@ -160,7 +167,7 @@ def test_error_about_a_saved_batch_does_not_print_the_whole_batch(tmp_path):
     path = tmp_path / "batch.json"
     path.write_text(json.dumps({"metrics": [{"student_id": "a", "timestamp": rfc3339(T0)}] * 5_000}))
 
-    with pytest.raises(RecordingError, match="expected a metric with a timestamp") as raised:
+    with pytest.raises(RecordingError, match="expected a metric with an RFC 3339 timestamp") as raised:
         recording(path)
 
     assert len(str(raised.value)) < 400

@@ -154,9 +154,11 @@ def _send_with_retries(
 
 def _recorded_ms(metric: Metric) -> int:
     try:
-        moment = datetime.fromisoformat(metric["timestamp"])
-    except (KeyError, TypeError, ValueError) as error:
-        raise RecordingError(f"expected a metric with a timestamp, found {metric!s:.300}") from error
+        moment = datetime.fromisoformat(metric["timestamp"].upper())  # RFC 3339 allows `t` and `z`
+    except (KeyError, AttributeError, ValueError) as error:
+        raise RecordingError(
+            f"expected a metric with an RFC 3339 timestamp, found {metric!s:.300}"
+        ) from error
     if moment.tzinfo is None:
         raise RecordingError(f"expected a timestamp with its offset from UTC, found {metric['timestamp']}")
     # Round half up, as the import's query does with stored rows.
