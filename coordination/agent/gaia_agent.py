@@ -854,13 +854,13 @@ class Session:
         token = self.state_file.read().get("claims", {}).get(directive.get("task_id"), 0)
         return bool(directive.get("claim_token", token) < token)
 
-    def claim_token(self, task_id: str, given: int | None) -> int:
-        """Return `given`, or else the stored claim token for the task."""
+    def claim_token(
+        self, task_id: str, given: int | None, *, advice: str = "give its claim token with --token"
+    ) -> int:
+        """Return `given`, or else the stored claim token for the task. The error for neither ends with `advice`."""
         token = given or self.state_file.read().get("claims", {}).get(task_id)
         if not token:
-            raise AgentError(
-                USAGE, f"this session has no saved claim on task {task_id}; give its claim token with --token"
-            )
+            raise AgentError(USAGE, f"this session has no saved claim on task {task_id}; {advice}")
         return int(token)
 
     def complete(self, task_id: str, token: int, result: Any, **kwargs: Any) -> dict[str, Any]:
@@ -2903,7 +2903,7 @@ def _progress(session: Session, text: str) -> dict[str, Any]:
     task_id, percent, note = ([*text.split(":", 2), "", ""])[:3]
     if not percent.isdecimal():
         raise AgentError(USAGE, f"--progress must be TASK:PERCENT[:NOTE], not {text}")
-    token = session.claim_token(task_id, None)
+    token = session.claim_token(task_id, None, advice="--progress is for tasks that `claim` has returned")
     return {"task_id": task_id, "claim_token": token, "percent": int(percent), "note": note}
 
 
@@ -3048,7 +3048,8 @@ def main(words: list[str] | None = None) -> int:
     parser = build_parser()
     arguments, unknown = parser.parse_known_args(ours)
     if unknown:
-        parser.error(f"unrecognised arguments: {' '.join(unknown)}; put the command to run after --")
+        advice = "; put the command to run after --" if arguments.verb in ("run", "lock") else ""
+        parser.error(f"unrecognised arguments: {' '.join(unknown)}{advice}")
     arguments.command = command
     printer = Printer(as_json=arguments.json)
     try:

@@ -383,6 +383,14 @@ def test_claim_prints_a_task_only_if_its_data_can_be_fetched(server, agent):
     assert "no saved claim on task t2" in agent("complete", "t2").stderr
 
 
+def test_errors_of_heartbeat_advise_nothing_that_it_does_not_accept(server, agent):
+    server.with_tasks()
+    agent.register()
+
+    assert "t9; --progress is for" in agent("heartbeat", "--progress", "t9:50").stderr
+    assert agent("heartbeat", "--token", "5").stderr.endswith("unrecognised arguments: --token 5\n")
+
+
 @pytest.mark.parametrize(("encoding", "read"), [("utf-8", "Ü 你"), ("latin-1", r"\u00dc \u4f60")])
 def test_task_data_is_escaped_only_if_stdout_is_not_utf_8(server, agent, encoding, read):
     server.with_tasks(*(task(number, task_data={"say": "Ü 你"}) for number in (1, 2)))
