@@ -32,6 +32,7 @@ from usability.ingest.stream import FIELD, key_of
 from usability.models import (
     Classroom,
     DetectionWorker,
+    DetectorProfile,
     FrustrationEvent,
     HelpRequest,
     RoomCheckpoint,
@@ -686,6 +687,55 @@ def test_takeover_from_a_clock_that_was_ahead_loses_no_help_request(
 
     cards = room.alerts.open().filter(alert_type="help")
     assert sorted(cards.values_list("student_id", flat=True)) == ["p1", "p2"]
+
+
+def test_request_during_a_long_rebuild_after_a_clock_that_was_ahead_gets_its_card(room, monkeypatch):
+    monkeypatch.setattr("usability.worker.limits.FEW_ROWS", 5)
+    lesson = stopped_ahead(room, lead_s=120)
+    RoomCheckpoint.objects.all().delete()
+    monkeypatch.setattr("usability.worker.limits.PAGE_ROWS", 5)
+    Lesson(room, lesson.at(-3000)).answers("p2", "+" * 12).store()
+    clock = Clock(lesson.at(2))
+    worker = worker_at(clock, "w2")
+    worker.step()
+    assert worker.rooms[room.pk].is_behind
+
+    asks(lesson, 2, "p1")
+    run_until(worker, clock, lesson.at(30), step_s=2)
+
+    assert room.alerts.filter(student="p1", alert_type="help").count() == 1
+
+
+def test_takeover_raises_no_card_for_a_missed_request_that_was_withdrawn_since(room):
+    lesson = Lesson(room, begin_of_lesson())
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(100))
+    asks(lesson, 60, "p1")  # by a clock so far behind that no sweep finds it
+    asks(lesson, 101, "p1", withdraws=True)
+    run_until(worker, clock, lesson.at(115))
+    worker.stop()
+
+    run_until(worker_at(clock, "w2"), clock, lesson.at(130))
+
+    assert not room.alerts.exists()
+
+
+def test_ordinary_request_during_a_takeover_does_not_make_a_rebuild_rewrite_the_past(room, alice):
+    save_class_settings(room.pk, alice, off=frozenset({"error_streak", "low_recent_success"}))
+    lesson = Lesson(room, begin_of_lesson()).answers("p1", "++------" + "+" * 10)
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(330), step_s=10, before_step=arriving(lesson.rows))
+    worker.stop()
+    DetectorProfile.objects.all().delete()
+    RoomCheckpoint.objects.all().delete()
+    asks(Lesson(room, clock.now), 1, "p2")
+
+    run_until(worker_at(clock, "w2"), clock, lesson.at(345))
+
+    assert room.alerts.filter(student="p2", alert_type="help").exists()
+    assert not room.alerts.filter(alert_type="accuracy").exists()
 
 
 def test_cursor_slightly_ahead_of_the_database_clock_never_moves_back(room):

@@ -136,7 +136,7 @@ _WITHOUT_CARD = f"""
 SELECT {_COLUMNS} FROM (
   SELECT asking.* FROM (
     SELECT DISTINCT ON (student_id, app_name) * FROM usability_helprequest
-    WHERE classroom_id = %(classroom)s AND id > %(after)s AND id <= %(last)s
+    WHERE classroom_id = %(classroom)s AND id > %(after)s
     ORDER BY student_id, app_name, requested_at DESC, id DESC
   ) request, LATERAL (
     SELECT * FROM usability_metrics
@@ -146,13 +146,13 @@ SELECT {_COLUMNS} FROM (
 """  # noqa: S608 - constants alone
 
 
-def requests_without_card(classroom_id: uuid.UUID, *, after: uuid.UUID, last: uuid.UUID) -> list[StreamRow]:
-    """Return the rows of a class's pending help requests that have no card, with ids in (`after`, `last`].
+def requests_without_card(classroom_id: uuid.UUID, *, after: uuid.UUID) -> list[StreamRow]:
+    """Return the rows of a class's pending help requests that have no card, with ids above `after`, in order.
 
     Only each student's latest request in each app is considered, so one that was withdrawn is left out.
     """
     with connection.cursor() as cursor:
-        cursor.execute(_WITHOUT_CARD, {"classroom": classroom_id, "after": after, "last": last})
+        cursor.execute(_WITHOUT_CARD, {"classroom": classroom_id, "after": after})
         return [_stream_row(row) for row in cursor.fetchall()]
 
 

@@ -36,22 +36,29 @@ class Intake:
 
         A larger backlog is left for `catch_up`. Reading its first page here would delay the rooms that are
         not set up yet.
-
-        If the hosts' clocks differ, a row can have an earlier id than those that the checkpoint lacks. Help requests
-        must not be lost to that, so they are sought further back.
         """
         self._stream.mark_ids_seen(room.folded_ids)
         if room.hand_ms:
-            assert room.unread_after is not None
-            earliest = least_id(moment_of(room.unread_after) - CLOCK_AHEAD)
-            room.waiting = requests_without_card(room.classroom_id, after=earliest, last=room.unread_after)
-            self._stream.mark_seen(room.waiting, now)
+            self._recover_requests(room, now)
         rows = _unread_rows(room, now, limits.FEW_ROWS, unordered=True)
         if len(rows) < limits.FEW_ROWS:
             self._stream.mark_seen(rows, now)
             room.waiting += rows
             room.unread_after = None
             room.set_up_rows = len(room.waiting)
+
+    def _recover_requests(self, room: Room, now: dt.datetime) -> None:
+        """Make a new room answer the help requests that the previous owner missed because the hosts' clocks differ.
+
+        Such a request can seem to be from before the room's checkpoint, or from the period that is written already.
+        """
+        assert room.unread_after is not None
+        earliest = least_id(moment_of(room.unread_after) - CLOCK_AHEAD)
+        for row in requests_without_card(room.classroom_id, after=earliest):
+            room.rewrite_from(row.received_ms)
+            if row.id <= room.unread_after.bytes:
+                room.waiting.append(row)
+        self._stream.mark_seen(room.waiting, now)
 
     def catch_up(self, rooms: Collection[Room], now: dt.datetime) -> None:
         """Read the next pages of rooms that are behind, those of urgent rooms first.

@@ -333,6 +333,7 @@ class Worker:
         REBUILDS.labels("checkpoint" if checkpoint else "rows").inc()
         state, folded_ids = checkpoint or (room_fold.start(str(classroom_id)), b"")
         at_s = self._monotonic_s()
+        is_watermark_ahead = lease.watermark is not None and lease.watermark > now + CLOCK_AHEAD
         room = self.rooms[classroom_id] = Room(
             classroom_id,
             lease.partition,
@@ -343,7 +344,7 @@ class Worker:
             worked_s=at_s if state.desks else float("-inf"),
             checkpoint_due_s=at_s + IDLE_CHECKPOINT_EVERY_S,
             due_ms=room_fold.next_due_ms(state),
-            previous_watermark=_trusted_watermark(lease, now, has_hand=bool(hand_ms)),
+            previous_watermark=None if is_watermark_ahead else lease.watermark,
             hand_ms=hand_ms,
             folded_ids=bytearray(folded_ids),
             unread_after=replay_after(state) if checkpoint else least_id(now - REBUILD),
@@ -358,6 +359,7 @@ class Worker:
             hands = raised_hands([room.classroom_id for room in behind], now)
             for room in behind:
                 room.hand_ms = hands.get(room.classroom_id, 0)
+                room.rewrite_from(room.hand_ms)
             self._intake.catch_up(self.rooms.values(), now)
 
     def _runnable_rooms(self) -> list[Room]:
@@ -558,16 +560,6 @@ class Worker:
         ROOMS.set(len(self.rooms))
         WAITING.set(waiting_count(self.rooms.values()))
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
-
-
-def _trusted_watermark(lease: Lease, now: dt.datetime, *, has_hand: bool) -> dt.datetime | None:
-    """Return how far a room may assume that the previous owner has written its decisions, or None if not at all.
-
-    A help request without a card may be a sign that the watermark was set by a clock that runs ahead.
-    """
-    if lease.watermark is None or lease.watermark > now + CLOCK_AHEAD:
-        return None
-    return lease.watermark - CLOCK_AHEAD if has_hand else lease.watermark
 
 
 def _skip_idle(rooms: list[Room], until_ms: int) -> list[Room]:

@@ -108,6 +108,14 @@ class Room:
         self.folded_ids = bytearray(checkpoint.folded_ids)
         return checkpoint
 
+    def rewrite_from(self, request_ms: int) -> None:
+        """Stop assuming that decisions are written from the receipt of a help request that has no card.
+
+        A watermark after it may be from a clock that ran ahead. No tolerated difference explains a much older request.
+        """
+        if self.previous_watermark and 0 < to_ms(self.previous_watermark) - request_ms <= CLOCK_AHEAD_MS:
+            self.previous_watermark = from_ms(request_ms)
+
     def has_work(self, until_ms: int) -> bool:
         """Return whether folding up to `until_ms` would do more than advance the room's clock."""
         return bool(self.waiting) or self.unread_after is not None or self.due_ms <= until_ms
