@@ -186,8 +186,11 @@ def test_missed_snapshots_are_sought_again_only_after_a_takeover_or_a_stall(
     assert room.snapshots.count() == windows
 
 
-def test_final_snapshot_waits_for_a_class_that_has_fallen_behind_without_a_takeover(room, now, monkeypatch):
-    lesson = Lesson(room, window_before(now - dt.timedelta(minutes=30))[0])
+@pytest.mark.parametrize("struggle_s", [100, 400, 700])
+def test_final_snapshots_wait_for_a_class_that_has_fallen_behind_without_a_takeover(
+    room, now, monkeypatch, struggle_s
+):
+    lesson = Lesson(room, window_before(now - dt.timedelta(hours=1))[0])
     clock = Clock(lesson.at(-10))
     monkeypatch.setattr("django.utils.timezone.now", clock)  # for the time at which a snapshot was taken
     worker, duties = worker_at(clock), Duties(clock.now)
@@ -196,13 +199,14 @@ def test_final_snapshot_waits_for_a_class_that_has_fallen_behind_without_a_takeo
         all_turns(duties, room, at, held=[3])
 
     run_until(worker, clock, lesson.at(60), step_s=30, before_step=do_duties)
-    lesson.answers("p1", "++------", begin_s=100).store()
-    while clock.now < lesson.at(1200):  # Detection makes no progress.
+    lesson.answers("p1", "++------", begin_s=struggle_s).store()
+    while clock.now < lesson.at(1900):  # Detection makes no progress.
         clock.now += dt.timedelta(minutes=1)
         do_duties(clock.now)
     assert room.snapshots.get().struggling_student_count == 0
 
-    run_until(worker, clock, lesson.at(1320), step_s=30, before_step=do_duties)
+    worker.forget()
+    run_until(worker, clock, lesson.at(2100), step_s=30, before_step=do_duties)
 
     assert room.snapshots.get().struggling_student_count == 1
 

@@ -222,7 +222,7 @@ class Duties:
         return [one for one in classroom_ids if one in lacking or one not in self._caught_up]
 
     def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
-        """Backfill the snapshots from before the last gap, for classrooms where detection has passed its end.
+        """Backfill snapshots as far as detection has got, for classrooms where it has passed the end of the last gap.
 
         Detection must go first, because a snapshot counts the signals in its window, and the backfill would slow
         down a takeover.
@@ -230,9 +230,10 @@ class Duties:
         if not classroom_ids:
             return 0
         up_to_date = StreamPartition.objects.filter(cursor_received_at__gte=self._tending_since)
-        judged = set(up_to_date.values_list("pk", flat=True))
+        judged = dict(up_to_date.values_list("pk", "cursor_received_at"))
         ready = [one for one in classroom_ids if partition_of_classroom(one) in judged]
-        taken = snapshots.take_missed(ready, before=self._tending_since, now=now)
+        before = min([now, *(judged[partition_of_classroom(one)] for one in ready)])
+        taken = snapshots.take_missed(ready, before=before, now=now)
         self._caught_up.update(ready)
         return taken
 
