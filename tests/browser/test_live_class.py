@@ -493,7 +493,8 @@ def test_undo_on_the_student_page_aborts_a_pending_fragment_request(
 
 def test_help_given_on_the_student_page_appears_in_its_timeline_without_a_reload(page_of_pupil: Page) -> None:
     page = page_of_pupil
-    table = page.get_by_role("region", name="The timeline as a table")
+    table = page.locator("#timeline .table-wrap")
+    page.get_by_text("The same as a table").click()
     table.evaluate("region => { region.isOriginal = true; }")
 
     page.locator("#now").get_by_text("I helped").click()
@@ -501,6 +502,7 @@ def test_help_given_on_the_student_page_appears_in_its_timeline_without_a_reload
 
     expect(table).to_contain_text("Help given")
     expect(page.locator("#timeline .c-mark")).to_have_count(1)
+    expect(table).to_be_hidden()
     assert table.evaluate("region => region.isOriginal"), (
         "a new element would lose its focus and scroll position"
     )

@@ -151,6 +151,8 @@ def all_reasons(latest: str, details: Mapping[str, Any]) -> str:
     """
     reasons = [latest]
     match details:
+        case {"closed_by": "late"}:  # The findings have been retracted.
+            pass
         case {"findings": [*findings]}:
             reasons += (str(one["reason"]) for one in findings if isinstance(one, dict) and one.get("reason"))
     return "; ".join(dict.fromkeys(reasons))
