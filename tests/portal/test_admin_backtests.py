@@ -9,6 +9,7 @@ from dataclasses import replace
 from types import ModuleType
 
 import pytest
+from django.contrib.auth.models import Permission, User
 from django.db import OperationalError
 from django.test import Client
 from django.urls import reverse
@@ -102,7 +103,46 @@ def test_backtest_result_describes_an_alert_that_would_come_earlier(operator, cl
     page = operator.get(reverse("admin:usability_backtest_change", args=[row.pk])).content.decode()
 
     assert ">137 s earlier<" in page
-    assert "1 alert would start interrupting" in page
+    assert "both sides raise, 1 would start interrupting" in page
+
+
+def test_backtest_of_the_future_is_refused(operator, classroom):
+    answer = operator.post(reverse(ADD), asked(classroom, timezone.now() + dt.timedelta(days=1)))
+
+    assert "must be in the past" in str(answer.context["adminform"].form.errors["since"])
+
+
+def test_backtest_result_names_the_school_of_each_class_and_the_version_it_is_based_on(
+    operator, classroom, alice, wrong_answers
+):
+    base = save_version(who=alice, classroom=classroom, state="draft", changes={"alert_burst": 8})
+    address = operator.post(reverse(ADD), asked(classroom, wrong_answers, profile=str(base.pk)))["Location"]
+    queue.run_next(processes=1)
+
+    page = html.unescape(operator.get(address).text)
+
+    assert (
+        page.count(f">{classroom.name} ({classroom.school.name})<") == 3
+    )  # the scope, the table and the choice
+    assert f"<dd>{base}</dd>" in page
+
+
+def test_user_who_may_not_view_profiles_stays_on_the_backtest_after_saving_one(
+    operator, classroom, wrong_answers
+):
+    address = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
+    queue.run_next(processes=1)
+    user = User.objects.get(username="operator")
+    User.objects.filter(pk=user.pk).update(is_superuser=False)
+    user.user_permissions.set(
+        Permission.objects.filter(codename__in=("view_backtest", "add_detectorprofile"))
+    )
+    save = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
+
+    answer = operator.post(save, {"classroom": str(classroom.pk)}, follow=True)
+
+    assert answer.redirect_chain == [(address, 302)]
+    assert "Saved: " in answer.text
 
 
 def test_running_backtest_does_not_give_its_steps_as_a_number_of_metrics(operator, classroom, wrong_answers):

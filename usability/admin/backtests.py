@@ -23,13 +23,13 @@ from django.views.decorators.http import require_POST
 
 from gaia_site.admin_site.window import Window, distinct_values
 from gaia_site.keys import principal_in_admin
-from usability.admin.class_choices import CLASSES, ClassChoices
+from usability.admin.class_choices import CLASSES, ClassChoices, label_of
 from usability.admin.profiles import warn_of_lost_changes
 from usability.backtest import queue
 from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState, RunState
-from usability.models import App, BackTest, Classroom, ClassroomMetricsSnapshot, DetectorProfile
+from usability.models import App, BackTest, ClassroomMetricsSnapshot, DetectorProfile
 from usability.policies import PRESETS
 from usability.portal import why, words
 from usability.services.profiles import made_active_since, save_candidate
@@ -252,6 +252,8 @@ class BackTestAdmin(Window):
         messages.success(request, f"Saved: {version}, {version.get_state_display()}.")
         if base and version.is_active and version != newer:
             warn_of_lost_changes(request, retired=newer, written=base)
+        if not self.admin_site.get_model_admin(DetectorProfile).has_view_permission(request):
+            return back
         return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[version.pk]))
 
     def _row(self, request: HttpRequest, key: UUID) -> BackTest:
@@ -292,18 +294,15 @@ FAMILY_ORDER = tuple(words.FAMILIES)
 def _result_context(row: BackTest) -> dict[str, Any]:
     """Return the template context for the result page and its fragment."""
     spec = row.wish
-    names = dict(Classroom.objects.filter(pk__in=spec["classrooms"]).values_list("pk", "name"))
-    profile = spec["profile"]
+    names = {str(one.pk): label_of(one) for one in CLASSES.filter(pk__in=spec["classrooms"])}
     context: dict[str, Any] = {
         "row": row,
         "is_unfinished": row.state in (RunState.QUEUED, RunState.RUNNING),
         "is_detecting": settings.GAIA.frustration_detection_enabled,
         "since": parse_datetime(spec["since"]),
         "until": parse_datetime(spec["until"]),
-        "classrooms": sorted(names.items(), key=lambda pair: pair[1]),
-        "profile": words.PRESETS[profile][0]
-        if profile in words.PRESETS
-        else profile or "the current parameters",
+        "classrooms": names.items(),
+        "profile": _base_in_words(spec["profile"]),
         "changes": [(name, json.dumps(value)) for name, value in spec["changes"]],
         "percent": round(100 * row.metrics_done / row.metrics_total) if row.metrics_total else 0,
     }
@@ -315,6 +314,7 @@ def _result_context(row: BackTest) -> dict[str, Any]:
         )
         context |= {
             "result": result,
+            "classes": [one | {"name": names.get(one["id"], one["name"])} for one in result["classes"]],
             "families": [
                 (
                     words.family(name),
@@ -333,6 +333,15 @@ def _result_context(row: BackTest) -> dict[str, Any]:
             ],
         }
     return context
+
+
+def _base_in_words(profile: str) -> str:
+    """Name what a back-test is based on: a preset, the stored version with this id, or nothing."""
+    if not profile:
+        return "the current parameters"
+    if profile in words.PRESETS:
+        return str(words.PRESETS[profile][0])
+    return str(DetectorProfile.objects.filter(pk=profile).first() or "a version that has been deleted")
 
 
 def _example_context(example: dict[str, Any]) -> dict[str, Any]:

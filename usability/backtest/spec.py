@@ -106,6 +106,8 @@ def make_spec(
     rooms = _parse_classrooms(classrooms, errors)
     if since >= until:
         errors.append(("until", f"must be after since ({since.isoformat()}), not {until.isoformat()}"))
+    elif since > timezone.now():
+        errors.append(("since", f"must be in the past, not {since.isoformat()}"))
     elif until - since > LONGEST:
         errors.append(
             ("since", f"must be at most {LONGEST.days} days before the end: metrics are not kept longer")
@@ -129,7 +131,7 @@ def make_spec(
     if errors:
         raise SpecError(errors)
     # Replaying the future would report everybody who is working now as idle.
-    until = max(since, min(until, timezone.now()))
+    until = min(until, timezone.now())
     return BackTestSpec(tuple(rooms), since, until, app_name, profile, parsed)
 
 

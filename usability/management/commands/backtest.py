@@ -214,7 +214,7 @@ def in_words(result: dict[str, Any]) -> str:
     found, labels = result["difference"], result["labels"]
     lines += [
         f"{found['kept']} kept, {found['moved']} moved, {found['new']} new, {found['lost']} lost",
-        f"{found['starts_interrupting']} start interrupting, {found['stops_interrupting']} stop",
+        f"of those kept or moved, {found['starts_interrupting']} start interrupting and {found['stops_interrupting']} stop",
         f"{labels['problems_missed']} that teachers treated as a problem would be missed",
         f"{labels['dismissals_spared']} that teachers dismissed would not be raised",
         "Teachers' pauses and snoozes are not replayed.",
