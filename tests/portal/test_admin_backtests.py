@@ -487,6 +487,20 @@ def test_version_page_offers_the_state_changes_valid_for_each_state(operator, cl
         assert [verb.action for verb in page.context["verbs"]] == offered
 
 
+def test_newest_of_several_versions_that_are_made_active_together_stays_active(operator, classroom, alice):
+    drafts = [
+        save_version(who=alice, classroom=classroom, state="draft", changes={"alert_burst": n})
+        for n in (8, 9)
+    ]
+
+    operator.post(
+        reverse("admin:usability_detectorprofile_changelist"),
+        {"action": "make_active", "_selected_action": [one.pk for one in drafts]},
+    )
+
+    assert DetectorProfile.objects.get(state="active") == drafts[1]
+
+
 def test_draft_page_lists_non_default_values_and_promises_no_shadow_counts(operator):
     row = DetectorProfile.objects.create(state="draft", parameters={"late_s": 60})
 

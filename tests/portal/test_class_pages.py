@@ -545,6 +545,8 @@ def test_history_compares_with_the_last_active_version_and_not_a_draft_or_shadow
     save(as_alice, classroom, version="1", preset="earlier")
 
     assert told(as_alice, classroom)[0] == ["Signals: Earlier"]
+    states = re.findall(r"version \d,\s*([a-z ]+)", page_of(as_alice, classroom, "settings").text)
+    assert states == ["active", "never in use", "never in use", "retired"]
 
 
 @pytest.mark.parametrize(("state", "is_named"), [("active", True), ("shadow", False)])

@@ -283,7 +283,10 @@ class DetectorProfileAdmin(Window):
         }
         return [link for model, link in links.items() if request.user.has_perm(f"usability.add_{model}")]
 
-    @admin.action(description="Put in shadow: count what it would raise", permissions=["add"])
+    @admin.action(
+        description="Put in shadow: count what it would raise, and retire the previous shadow",
+        permissions=["add"],
+    )
     def put_in_shadow(self, request: HttpRequest, queryset: QuerySet) -> None:
         self._move(request, queryset, ProfileState.SHADOW)
 
@@ -296,7 +299,7 @@ class DetectorProfileAdmin(Window):
         self._move(request, queryset, ProfileState.RETIRED)
 
     def _move(self, request: HttpRequest, queryset: QuerySet, state: ProfileState) -> None:
-        for row in queryset:
+        for row in queryset.order_by("version"):  # Of several in one scope, the newest stays.
             try:
                 with transaction.atomic():
                     newer = made_active_since(row.created_at, row.classroom, row.app_name)

@@ -39,6 +39,7 @@ class Version:
 
     version: int
     state: str
+    has_applied: bool  # whether it has ever been active
     by: str
     at: dt.datetime
     note: str
@@ -128,6 +129,7 @@ def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Versi
     return Version(
         version=row.version,
         state=row.state,
+        has_applied=row.is_active or row.active_until is not None,
         by=name_of(row.created_by),
         at=row.created_at,
         note=row.note,
