@@ -338,6 +338,13 @@ def test_explanation_mentions_the_stored_alert_and_its_dismissal():
     assert "not a problem" in said
 
 
+@pytest.mark.parametrize("is_last_wording", [True, False])
+def test_reason_from_a_stored_alert_is_not_passed_off_as_that_of_the_moment(is_last_wording):
+    said = words_of(explained("listed", is_last_wording=is_last_wording))
+
+    assert ("perhaps later: 3 wrong answers in a row" in said) == is_last_wording
+
+
 def test_only_a_stored_alert_is_said_to_have_interrupted():
     recorded = Recorded(uuid.uuid4(), MOMENT, interrupted=True, held_back="", closed_as="")
 

@@ -319,6 +319,10 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "numbers": "What the rule measured. Compare it with `thresholds`.",
             "thresholds": "The values at which the rule raises a signal.",
             "recorded": "The stored alert. If null, the explanation comes from the replay alone.",
+            "is_last_wording": (
+                "Whether `reason` is the stored alert's last wording, which may describe a later moment. "
+                "That is so if the replay does not reproduce the alert."
+            ),
         },
     ),
     "Working": (

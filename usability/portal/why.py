@@ -228,9 +228,11 @@ def _answer(why: Why) -> Answer:
             (_("So being idle, or having the app out of sight, did not count as a signal."),),
         )
     title = words.family(why.family)
-    seen = (why.reason,) if why.reason else ()
+    seen = why.reason
+    if seen and why.is_last_wording:
+        seen = _("The last that its card said, perhaps later: %(reason)s") % {"reason": seen}
     sentences = tuple(
-        sentence for sentence in (*seen, *_status_sentences(why), *_recorded_sentences(why)) if sentence
+        sentence for sentence in (seen, *_status_sentences(why), *_recorded_sentences(why)) if sentence
     )
     return Answer(f"{title} ({why.app_name})", sentences, _tone(why))
 

@@ -18,7 +18,7 @@ HELP_KINDS: dict[str, str] = {
 
 FAMILIES = {
     "help": gettext_lazy("Asked for help"),
-    "accuracy": gettext_lazy("Wrong answers"),
+    "accuracy": gettext_lazy("Wrong answers or failed clicks"),
     "progress": gettext_lazy("Same skill, no progress"),
     "guessing": gettext_lazy("Answering or opening hints very fast"),
     "typing": gettext_lazy("Many corrections"),

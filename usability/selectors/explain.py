@@ -102,6 +102,7 @@ class Why:
     numbers: dict[str, float]
     thresholds: dict[str, float]
     recorded: Recorded | None = None
+    is_last_wording: bool = False  # `reason` is from a stored alert, and may describe a later moment
 
 
 @dataclass(frozen=True, slots=True)
@@ -468,6 +469,7 @@ def _why_of_alert(alert: TeacherDashboardAlert, at: datetime) -> Why:
         numbers={},
         thresholds={},
         recorded=recorded,
+        is_last_wording=True,
     )
 
 
