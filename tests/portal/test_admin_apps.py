@@ -111,6 +111,7 @@ def test_every_ingest_rejection_reason_has_advice():
         ("", []),
         ("drag\r\ndrop", ["drag", "drop"]),
         ('[{"name":"drag"}]', None),
+        ("drag and drop", None),
         ("x" * 101, None),
         ("rating", None),  # Detection would read it as a rating out of five stars.
     ],

@@ -208,13 +208,25 @@ def test_classroom_can_be_added_with_its_students(operator, classroom):
 def test_classroom_apps_are_entered_one_per_line_and_validated(operator, classroom):
     sent = [
         operator.post(form_of(classroom), renamed(classroom) | {"app_names": names})
-        for names in ("fractions-lab\r\nreading", '["fractions-lab"]')
+        for names in ("fractions-lab\r\nreading", '["fractions-lab"]', "Fractions Lab", "x" * 51)
     ]
     classroom.refresh_from_db()
 
     assert classroom.app_names == ["fractions-lab", "reading"]
-    assert "Only letters, digits and" in sent[1].content.decode()
+    assert all("must be 1 to 50 letters, digits or" in answer.text for answer in sent[1:])
     assert "fractions-lab\nreading</textarea>" in operator.get(form_of(classroom)).content.decode()
+
+
+def test_school_counts_each_pupil_of_its_classes_once_even_if_no_roster_named_their_school(
+    operator, classroom
+):
+    Student.objects.update(school=None)
+    other = type(classroom).objects.create(school=classroom.school, name="8A")
+    Enrollment.objects.create(classroom=other, student_id="s-0")
+
+    schools = operator.get(reverse("admin:usability_school_changelist")).context["cl"].result_list
+
+    assert [school.pupil_count for school in schools] == [classroom.enrollments.count()]
 
 
 def test_stale_classroom_form_does_not_end_a_pause(operator, classroom, alice):

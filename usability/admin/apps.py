@@ -15,6 +15,7 @@ from gaia_site.admin_site.window import StepFilter
 from gaia_site.keys import principal_in_admin
 from usability import selectors
 from usability.admin.large_tables import LargeTableAdmin
+from usability.admin.lines import ids_in_lines
 from usability.admin.roster import RosterAdmin
 from usability.detection.kinds import MetricType
 from usability.errors import NotFound
@@ -68,9 +69,7 @@ class AppForm(forms.ModelForm):
 
     def clean_metric_types(self) -> list[str]:
         """Split the text into a list of valid metric types."""
-        names = self.cleaned_data["metric_types"].split()
-        if not all(is_id(name, TYPE_LIMIT) for name in names):
-            raise forms.ValidationError(f"Each type must be 1 to {TYPE_LIMIT} letters, digits or . _ : / -")
+        names = ids_in_lines(self.cleaned_data["metric_types"], limit=TYPE_LIMIT)
         if MetricType.RATING in names:
             raise forms.ValidationError("The type rating is reserved: send ratings to usability/ratings.")
         return names

@@ -26,8 +26,10 @@ from gaia_site.keys import principal_in_admin
 from usability import services
 from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.chosen import ChosenForm, ChosenInline, NamedFormSet, save_changed
+from usability.admin.lines import ids_in_lines
 from usability.errors import NotFound
 from usability.ingest.decode import LINK_RULE, can_be_linked
+from usability.ingest.decode.ids import APP_NAME_LIMIT
 from usability.models import (
     Classroom,
     ClassroomTeacher,
@@ -38,7 +40,6 @@ from usability.models import (
     School,
     Student,
     TeacherDashboardAlert,
-    valid_id,
 )
 from usability.policies import zone_of
 from usability.selectors.signals import name_of
@@ -86,12 +87,17 @@ class SchoolForm(forms.ModelForm):
         ]
 
 
-def count_subquery(rows: QuerySet, *, by: str) -> Coalesce:
-    """Return an annotation that counts the `rows` whose field `by` refers to the outer row.
+def count_subquery(rows: QuerySet, *, by: str, distinct: str = "") -> Coalesce:
+    """Return an annotation that counts the `rows` whose field `by` refers to the outer row, or their `distinct` values.
 
     It is a subquery because joins would multiply: a year's alerts would appear once per student.
     """
-    counted = rows.filter(**{by: OuterRef("pk")}).order_by().values(by).annotate(n=Count("pk"))
+    counted = (
+        rows.filter(**{by: OuterRef("pk")})
+        .order_by()
+        .values(by)
+        .annotate(n=Count(distinct or "pk", distinct=bool(distinct)))
+    )
     return Coalesce(Subquery(counted.values("n")), 0)
 
 
@@ -136,7 +142,9 @@ class SchoolAdmin(RosterAdmin):
             .get_queryset(request)
             .annotate(
                 class_count=count_subquery(Classroom.objects.all(), by="school"),
-                pupil_count=count_subquery(Student.objects.all(), by="school"),
+                pupil_count=count_subquery(
+                    Enrollment.objects.current(), by="classroom__school", distinct="student"
+                ),
             )
         )
 
@@ -153,6 +161,10 @@ class TeacherInline(ChosenInline):
     model = ClassroomTeacher
     fields = ["user", "role"]
     autocomplete_fields = ["user"]
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet:
+        """Load the class too, which each row's label names."""
+        return super().get_queryset(request).select_related("classroom")
 
 
 class EnrollmentForm(ChosenForm):
@@ -242,10 +254,7 @@ class ClassroomForm(forms.ModelForm):
 
     def clean_app_names(self) -> list[str]:
         """Split the text into a list of valid app names."""
-        names = self.cleaned_data["app_names"].split()
-        for name in names:
-            valid_id(name)
-        return names
+        return ids_in_lines(self.cleaned_data["app_names"], limit=APP_NAME_LIMIT)
 
 
 @admin.register(Classroom)

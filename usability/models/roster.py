@@ -236,4 +236,4 @@ class ClassroomTeacher(Stamped):
         ]
 
     def __str__(self) -> str:
-        return f"{self.user_id} of {self.classroom_id}"
+        return f"{self.user} of {self.classroom}"
