@@ -9,7 +9,7 @@
 (() => {
   "use strict";
 
-  const VERSION = "1.1.0";
+  const VERSION = "1.1.1";
   const EVERY_S = 2; // how often rows are sealed into a batch
   const BEHIND_S = 30; // the same, while earlier batches are still queued
   const BATCH_ROWS = 50;
@@ -19,7 +19,8 @@
   const BEACON_CHARS = 60000; // browsers limit a page's beacons in flight to 64 KiB
   const BACKOFF_MS = 60000; // the longest wait between retries
   const TIMEOUT_MS = 20000;
-  const HELP_MS = 1800000; // how long a help request's state is polled
+  const HELP_MS = 1800000; // how long a help request's state is polled after its last change
+  const UNDO_MS = 20000; // the same after "done", which the teacher can undo
   const RAGE = { clicks: 3, ms: 1000, px: 30 };
   const DEAD_MS = 2500; // a click with no effect for this long is a dead click
   const ERROR_MS = 100; // a script error this soon after a click makes it an error click
@@ -58,7 +59,7 @@
   const now = () => performance.timeOrigin + performance.now();
   // How far `now` is behind the system clock, the only one that pages share. On many devices `now` stops during sleep.
   const lag = () => Date.now() - now();
-  const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+  const newId = () => [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
   const warn = (...words) => console.warn("GAIA:", ...words);
   const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
   const closest = (node, selector) => node?.closest?.(selector);
@@ -327,13 +328,13 @@
     } catch { /* failed or rejected: it is still sent from the queue */ }
   }
 
-  /** Poll a help request's state at growing intervals, for half an hour at most, and pass each change to `tell`. */
+  /** Poll a help request's state at growing intervals, and pass each change to `tell`. */
   async function follow(id, tell) {
     const mine = run;
-    const until = now() + HELP_MS;
+    let until = now() + HELP_MS;
     let state = "sent";
     tell(state);
-    for (let waitMs = 1000; mine === run && state !== "done" && now() < until; waitMs = Math.min(waitMs * 1.3, 10000)) {
+    for (let waitMs = 1000; mine === run && now() < until; waitMs = Math.min(waitMs * 1.3, 10000)) {
       await sleep(waitMs * (0.8 + 0.4 * Math.random()));
       if (mine !== run) break;
       try {
@@ -341,7 +342,10 @@
         if (answer.status === 403 || answer.status === 404) break;
         const found = answer.ok ? await answer.json() : { state };
         if (found.unanswered) return tell(null);
-        if (found.state !== state) tell(state = found.state);
+        if (found.state !== state) {
+          tell(state = found.state);
+          until = now() + (state === "done" ? UNDO_MS : HELP_MS);
+        }
       } catch { /* network error: poll again */ }
     }
     if (state === "sent") tell(null);
@@ -364,7 +368,7 @@
     listen(document, "keydown", (event) => {
       isUnnamed = event.key === "Unidentified" || event.key === "Process";
       if (isSecret(event) || event.ctrlKey || event.metaKey) return;
-      if (event.key && event.key.length === 1) count("keypress", 1);
+      if (event.key?.length === 1) count("keypress", 1);
       else if (event.key === "Backspace" || event.key === "Delete") count("backspace", 1);
     });
     listen(document, "input", (event) => {
@@ -554,6 +558,10 @@
     listenToAttention();
     listen(window, "pagehide", leave);
     listen(window, "online", hurry);
+    // Another tab has delivered or replaced a rating that this one has a copy of. The copy could overwrite a later one.
+    listen(window, "storage", (change) => {
+      queue = queue.filter((one) => !one.rating || run.keyPrefix + one.id !== change.key);
+    });
     run.timer = setInterval(tick, 1000);
     send();
   }

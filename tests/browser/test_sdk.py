@@ -100,7 +100,7 @@ def test_sdk_source_reads_no_text_field_values_or_urls() -> None:
                   "document.title", "userAgent", "eval(", "new Function", '"unload"', "beforeunload", ".message"):  # fmt: skip
         assert never not in source, never
     reads = re.findall(
-        r'event\.key(?: &&|\.length === 1| === "(?:Unidentified|Process|Backspace|Delete)")', source
+        r'event\.key(?:\?\.length === 1| === "(?:Unidentified|Process|Backspace|Delete)")', source
     )
     assert len(reads) == source.count("event.key")
     # The one use compares a clicked button's label with a list of words.
@@ -1057,7 +1057,7 @@ def lesson(demo: Demo) -> Iterator[Demo]:
         yield own
 
 
-def test_help_request_reports_sent_seen_coming_and_done_to_the_app(
+def test_help_request_reports_sent_seen_coming_done_and_an_undo_to_the_app(
     app: AppSite, demo: Demo, lesson: Demo, context: BrowserContext, teacher: Page
 ) -> None:
     student = lesson.student_ids[0]
@@ -1091,6 +1091,12 @@ def test_help_request_reports_sent_seen_coming_and_done_to_the_app(
     card.get_by_role("button", name="Explained it").click()
     until(page, "told.at(-1) === 'done'", within_s=30)
     assert page.evaluate("told") == ["sent", "seen", "coming", "done"]
+
+    # Polls are up to 12 s apart, so the toast's Undo may have expired by now. This is what it would lead to.
+    page.route(
+        "**/help-requests/*", lambda route: route.fulfill(response=route.fetch(), json={"state": "coming"})
+    )
+    until(page, "told.at(-1) === 'coming'", within_s=20)
 
 
 def hang(page: Page, told: str) -> None:
@@ -1345,6 +1351,27 @@ def test_only_the_later_of_two_queued_ratings_is_sent(app: AppSite, context: Bro
     settled(page)
 
     comes_to(app, student, {"answer": 1, "rating": 5})
+
+
+def test_rating_that_another_tab_has_copied_does_not_overwrite_a_later_one(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student = pupil()
+    first = app.open(context, student, auto=False)
+    settled(first)
+    context.route("**/usability/ratings", lambda route: route.abort())
+    first.evaluate("GAIA.rate(2)")
+    second = app.open(context, student, auto=False)
+    second.route("**/usability/ratings", lambda route: route.abort())
+    assert second.evaluate("GAIA.status().queued") > 0
+
+    first.evaluate("GAIA.rate(5)")
+    context.unroute("**/usability/ratings")
+    for page in (first, second):
+        page.evaluate("GAIA.flush()")
+        settled(page)  # The second tab cannot deliver ratings, so it only gets here by dropping its copy.
+
+    assert ratings_of(app, student) == [5]
 
 
 def test_student_returning_after_another_student_starts_a_new_session(
