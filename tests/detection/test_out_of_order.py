@@ -207,6 +207,21 @@ def test_help_withdrawal_is_not_held_so_the_next_request_is_a_new_episode():
     assert [family for family, _ in opened(pupil, 120)].count(SignalFamily.HELP) == 2
 
 
+@pytest.mark.parametrize("progress", [["completion"], ["answer"] * 3])
+@pytest.mark.parametrize(
+    ("sdk", "after_s", "stays"),
+    [("1.1.1", 0.01, True), ("1.1.1", 4, True), ("1.1.1", 6, False), ("", 0.01, False)],
+)
+def test_progress_that_a_pages_request_may_have_overtaken_does_not_end_it(progress, sdk, after_s, stays):
+    pupil = Pupil().does(10, "help_request", sdk=sdk)
+    for metric_type in progress:
+        pupil.does(10 + after_s, metric_type, correct=True)
+
+    state, _ = run(pupil, until_s=30)
+
+    assert bool(classroom.open_episodes(state)) is stays
+
+
 def test_student_without_a_backlog_is_reported_without_extra_delay():
     assert [family for family, _ in opened(typing(35).answers("---"), 36.5)] == [SignalFamily.ACCURACY]
 

@@ -2,7 +2,7 @@
 
 Rule: a `help_request` of 1 raises the signal at once, without the reordering delay or a hold, and one of 0
 withdraws it. It is also cleared by a completion that has not failed, by `right` (3) right answers in a row,
-or after `expire_s` (900 s).
+or after `expire_s` (900 s). After a request from gaia.js, progress counts only from `TRANSIT_MS` (5 s) on.
 Source: students want to ask without losing face, and teachers want to know at once (Holstein, McLaren, Aleven
 2019). Only the teacher sees the request.
 """
@@ -17,6 +17,10 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import on_item, say
 
+# gaia.js sends a request ahead of earlier batches, and each is dated too late by its time on the way. Work from before
+# the request can therefore seem to follow it.
+TRANSIT_MS = 5000
+
 
 class AskedForHelpParams(Params, frozen=True, kw_only=True):
     right: Annotated[int, msgspec.Meta(ge=1, le=10)] = 3
@@ -30,11 +34,12 @@ class AskedForHelpState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     right: int = 0
     ids: tuple[str, ...] = ()
     item: str = ""
+    progress_after_ms: int = 0
 
 
 class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
     name = "asked_for_help"
-    version = 2
+    version = 3
     family = SignalFamily.HELP
     listens = frozenset({MetricType.HELP_REQUEST, MetricType.ANSWER, MetricType.COMPLETION})
     at_once = frozenset({MetricType.HELP_REQUEST})
@@ -51,7 +56,7 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
             return (state, NOTHING) if observation.at_ms < state.last_ms else self._ended(state, observation)
         # Requests skip the reordering delay, so an answer folded later may predate the request and must not
         # clear it.
-        if not state.since_ms or observation.at_ms <= state.last_ms:
+        if not state.since_ms or observation.at_ms <= state.progress_after_ms:
             return state, NOTHING
         if is_failed_completion(observation):
             return state, NOTHING
@@ -89,6 +94,9 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
             requests=state.requests + 1,
             ids=with_evidence_id(state.ids, observation.id),
             item=observation.item,
+            progress_after_ms=max(
+                state.progress_after_ms, observation.at_ms + (TRANSIT_MS if observation.sdk else 0)
+            ),
         )
         template = "Asked for help{on_item}"
         if after.requests > 1:
