@@ -691,7 +691,7 @@ def test_seats_can_be_swapped_and_a_taken_seat_error_names_its_occupant(as_alice
     assert swapped["Location"].endswith("?saved=seats")
     assert Enrollment.objects.get(student_id="s-0").seat == "C2"
     assert taken.status_code == 422
-    assert taken.context["seat_error"] == ("s-0", "seat D4 is taken by Thandi Zulu")
+    assert taken.context["seat_error"] == ("s-0", "Seat of Bartek Wolski: seat D4 is taken by Thandi Zulu")
 
 
 @pytest.mark.parametrize("part", ["rules", "seats"])
@@ -703,7 +703,9 @@ def test_refused_save_is_reported_above_the_forms_without_the_previous_success(a
 
     assert answer.status_code == 422
     assert "Saved at" not in answer.text
-    assert "Not saved yet" in answer.text.partition('id="pause-form"')[0]
+    above_the_forms = answer.text.partition('id="pause-form"')[0]
+    assert "Not saved yet" in above_the_forms
+    assert ("Seat of Bartek Wolski: must be" in above_the_forms) == (part == "seats")
 
 
 def test_saving_seats_keeps_a_co_teachers_concurrent_change(as_alice, classroom, bob):

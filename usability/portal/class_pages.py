@@ -219,22 +219,25 @@ def _save_seats(request: HttpRequest, current: ClassSettings) -> HttpResponse:
         services.set_seats(current.classroom.pk, who=request.user, seats=edited)
     except Invalid as refusal:
         error = refusal.errors[0]
+        student_id = str(error.loc[-1])
         return _render_settings(
             request,
             current,
             status=422,
             typed_seats=edited,
-            seat_error=(str(error.loc[-1]), _seat_error_text(error.msg, current)),
+            seat_error=(student_id, _seat_error_text(student_id, error.msg, current)),
         )
     return redirect(_saved_url(current, "seats"))
 
 
-def _seat_error_text(message: str, current: ClassSettings) -> str:
-    """Replace the pseudonym at the end of a "seat is taken" error with the student's name."""
-    for pupil in current.pupils:
-        if message.endswith(f" by {pupil.student_id}"):
-            return message.removesuffix(pupil.student_id) + pupil.name
-    return message
+def _seat_error_text(student_id: str, message: str, current: ClassSettings) -> str:
+    """Say whose seat an error is about, and replace the pseudonym at the end of "is taken by" with a name."""
+    names = {pupil.student_id: pupil.name for pupil in current.pupils}
+    start, by, occupant = message.rpartition(" by ")
+    return _("Seat of %(name)s: %(error)s") % {
+        "name": names.get(student_id, student_id),
+        "error": start + by + names.get(occupant, occupant),
+    }
 
 
 @require_POST
