@@ -654,9 +654,11 @@ def stopped_ahead(room, *, lead_s: int) -> Lesson:
     return Lesson(room, ahead.at(10 - lead_s))
 
 
-def asks(lesson: Lesson, seconds: float, student_id: str, *, withdraws: bool = False) -> None:
+def asks(
+    lesson: Lesson, seconds: float, student_id: str, *, withdraws: bool = False, delay_s: float = 0.05
+) -> None:
     """Store a help request as ingest does: as a metric, and as a row of its own."""
-    metric = lesson.does(seconds, student_id, "help_request", 0 if withdraws else 1)
+    metric = lesson.does(seconds, student_id, "help_request", 0 if withdraws else 1, delay_s=delay_s)
     lesson.store()
     HelpRequest.objects.create(
         id=metric.id,
@@ -687,6 +689,16 @@ def test_takeover_from_a_clock_that_was_ahead_loses_no_help_request(
 
     cards = room.alerts.open().filter(alert_type="help")
     assert sorted(cards.values_list("student_id", flat=True)) == ["p1", "p2"]
+
+
+def test_takeover_finds_a_request_that_the_worker_ahead_had_missed_for_a_while(room):
+    lesson = stopped_ahead(room, lead_s=280)
+    asks(lesson, -25, "p1")
+    clock = Clock(lesson.at(5))
+
+    run_until(worker_at(clock, "w2"), clock, lesson.at(20))
+
+    assert room.alerts.filter(alert_type="help").count() == 1
 
 
 def test_request_during_a_long_rebuild_after_a_clock_that_was_ahead_gets_its_card(room, monkeypatch):
@@ -721,7 +733,12 @@ def test_takeover_raises_no_card_for_a_missed_request_that_was_withdrawn_since(r
     assert not room.alerts.exists()
 
 
-def test_ordinary_request_during_a_takeover_does_not_make_a_rebuild_rewrite_the_past(room, alice):
+@pytest.mark.parametrize("is_paging", [False, True])
+def test_requests_that_were_not_missed_do_not_make_a_rebuild_rewrite_the_past(
+    room, alice, monkeypatch, is_paging
+):
+    if is_paging:
+        monkeypatch.setattr("usability.worker.limits.FEW_ROWS", 5)
     save_class_settings(room.pk, alice, off=frozenset({"error_streak", "low_recent_success"}))
     lesson = Lesson(room, begin_of_lesson()).answers("p1", "++------" + "+" * 10)
     clock = Clock(lesson.begin)
@@ -730,6 +747,7 @@ def test_ordinary_request_during_a_takeover_does_not_make_a_rebuild_rewrite_the_
     worker.stop()
     DetectorProfile.objects.all().delete()
     RoomCheckpoint.objects.all().delete()
+    asks(Lesson(room, lesson.begin), -645, "p3", delay_s=700)  # too late for a card
     asks(Lesson(room, clock.now), 1, "p2")
 
     run_until(worker_at(clock, "w2"), clock, lesson.at(345))

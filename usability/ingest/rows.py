@@ -142,17 +142,21 @@ SELECT {_COLUMNS} FROM (
     SELECT * FROM usability_metrics
     WHERE student_id = request.student_id AND "timestamp" = request.requested_at AND id = request.id LIMIT 1
   ) asking WHERE alert_id IS NULL AND done_at IS NULL AND asking.classroom_id = %(classroom)s
+    AND asking.received_at - asking."timestamp" <= %(late)s
 ) requests ORDER BY id
 """  # noqa: S608 - constants alone
 
 
-def requests_without_card(classroom_id: uuid.UUID, *, after: uuid.UUID) -> list[StreamRow]:
+def requests_without_card(
+    classroom_id: uuid.UUID, *, after: uuid.UUID, late: dt.timedelta
+) -> list[StreamRow]:
     """Return the rows of a class's pending help requests that have no card, with ids above `after`, in order.
 
-    Only each student's latest request in each app is considered, so one that was withdrawn is left out.
+    Only each student's latest request in each app is considered, so one that was withdrawn is left out. So is
+    one that was older than `late` on receipt, because it gets no card anyway.
     """
     with connection.cursor() as cursor:
-        cursor.execute(_WITHOUT_CARD, {"classroom": classroom_id, "after": after})
+        cursor.execute(_WITHOUT_CARD, {"classroom": classroom_id, "after": after, "late": late})
         return [_stream_row(row) for row in cursor.fetchall()]
 
 

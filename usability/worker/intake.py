@@ -54,7 +54,7 @@ class Intake:
         """
         assert room.unread_after is not None
         earliest = least_id(moment_of(room.unread_after) - CLOCK_AHEAD)
-        for row in requests_without_card(room.classroom_id, after=earliest):
+        for row in requests_without_card(room.classroom_id, after=earliest, late=room.policy.late):
             room.rewrite_from(row.received_ms)
             if row.id <= room.unread_after.bytes:
                 room.waiting.append(row)

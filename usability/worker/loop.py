@@ -358,8 +358,10 @@ class Worker:
         if behind := [room for room in self.rooms.values() if room.is_behind]:
             hands = raised_hands([room.classroom_id for room in behind], now)
             for room in behind:
-                room.hand_ms = hands.get(room.classroom_id, 0)
-                room.rewrite_from(room.hand_ms)
+                hand_ms = hands.get(room.classroom_id, 0)
+                if hand_ms > room.hand_ms:  # Earlier requests were examined at set-up.
+                    room.rewrite_from(hand_ms)
+                room.hand_ms = hand_ms
             self._intake.catch_up(self.rooms.values(), now)
 
     def _runnable_rooms(self) -> list[Room]:

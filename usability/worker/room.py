@@ -113,8 +113,9 @@ class Room:
 
         A watermark after it may be from a clock that ran ahead. No tolerated difference explains a much older request.
         """
-        if self.previous_watermark and 0 < to_ms(self.previous_watermark) - request_ms <= CLOCK_AHEAD_MS:
-            self.previous_watermark = from_ms(request_ms)
+        at = from_ms(request_ms)
+        if self.previous_watermark and at < self.previous_watermark <= at + CLOCK_AHEAD + REWRITE_WINDOW:
+            self.previous_watermark = at
 
     def has_work(self, until_ms: int) -> bool:
         """Return whether folding up to `until_ms` would do more than advance the room's clock."""
