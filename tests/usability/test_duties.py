@@ -211,6 +211,18 @@ def test_final_snapshots_wait_for_a_class_that_has_fallen_behind_without_a_takeo
     assert room.snapshots.get().struggling_student_count == 1
 
 
+def test_missed_snapshots_wait_while_detection_still_lags(room, now):
+    missed_lesson(room, now)
+    detect_until(now - dt.timedelta(minutes=8))
+    duties = Duties(now - dt.timedelta(minutes=12))
+    for minutes in (12, 8, 4):
+        duties.step(held=[3], classroom_ids=[], now=now - dt.timedelta(minutes=minutes))
+
+    all_turns(duties, room, now, held=[3])
+
+    assert not room.snapshots.exists()
+
+
 def test_missed_snapshots_wait_for_the_end_of_a_takeover(room, now):
     missed_lesson(room, now)
     detect_until(now - dt.timedelta(seconds=15))

@@ -63,6 +63,8 @@ FIRST = 0
 SNAPSHOTS_EVERY = dt.timedelta(seconds=20)
 # A classroom that has been idle for this long already has the final snapshot of its last window.
 SNAPSHOTS_FOR_S = (3 * snapshots.WINDOW + snapshots.AGAIN_AFTER).total_seconds()
+# A classroom whose detection lags further gets no final snapshots for now, because they could lack signals.
+LAG_MAX = snapshots.AGAIN_AFTER / 2
 # This keeps a step to about 0.1 s. When a city's lessons end, 1,500 classrooms are due at once.
 CLASSES_A_STEP = 5
 EFFECTS_EVERY = dt.timedelta(seconds=30)
@@ -190,8 +192,8 @@ class Duties:
         self._held, self._stepped_at = set(held), now
 
     def _note_lag(self, now: dt.datetime) -> None:
-        """Restart the backfill of classrooms whose detection lags so far that a final snapshot could lack signals."""
-        lagging = StreamPartition.objects.filter(cursor_received_at__lt=now - snapshots.WINDOW)
+        """Restart the backfill of classrooms whose detection has begun to lag by more than `LAG_MAX`."""
+        lagging = StreamPartition.objects.filter(cursor_received_at__lt=now - LAG_MAX)
         if classroom_ids := self._caught_up_in(set(lagging.values_list("pk", flat=True))):
             self._tending_since = now
             self._caught_up -= classroom_ids
@@ -229,7 +231,8 @@ class Duties:
         """
         if not classroom_ids:
             return 0
-        up_to_date = StreamPartition.objects.filter(cursor_received_at__gte=self._tending_since)
+        needed = max(self._tending_since, now - LAG_MAX)
+        up_to_date = StreamPartition.objects.filter(cursor_received_at__gte=needed)
         judged = dict(up_to_date.values_list("pk", "cursor_received_at"))
         ready = [one for one in classroom_ids if partition_of_classroom(one) in judged]
         before = min([now, *(judged[partition_of_classroom(one)] for one in ready)])
