@@ -16,9 +16,8 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
-from coordination.admin.window import Window, badge, related_link_to_history, skip_regranted
+from coordination.admin.window import Window, badge, cluster_trouble, related_link_to_history, skip_regranted
 from coordination.api.fields import TimeWindowSerializer
-from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
 from gaia_site.admin_site.row_page import RelatedLink
 
@@ -209,7 +208,7 @@ class SessionAdmin(Window):
         return {
             "counts": session_counts(fleet.sessions_by_status, status),
             "fleet": fleet,
-            "trouble": _trouble(),
+            "trouble": cluster_trouble(),
             "counted_at": timezone.now(),
             "counts_query": f"?status__exact={status}" if status in SessionStatus.values else "",
         }
@@ -318,17 +317,6 @@ class SessionAdmin(Window):
         )
         self.perform_in_batches(request, sessions, fail, done="marked as failed")
         return None
-
-
-def _trouble() -> str:
-    """Return what is wrong with the cluster, or "".
-
-    The page shows this because counts from a stalled projection would otherwise look up to date.
-    """
-    try:
-        return services.cluster_status().trouble
-    except NotAvailable as error:
-        return error.detail
 
 
 def describe_time_left(until: datetime | None, now: datetime) -> str:

@@ -16,7 +16,7 @@ from django.utils.text import Truncator
 
 from coordination import selectors, services
 from coordination.access import Caller
-from coordination.admin.window import ROWS_MAX, Window, badge, related_link_to_history
+from coordination.admin.window import ROWS_MAX, Window, badge, cluster_trouble, related_link_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.kinds import DependencyPolicy
 from coordination.machine.scoring import MAX_CANDIDATES
@@ -267,6 +267,7 @@ class TaskAdmin(Window):
             state=badge(task.status),
             explained=explained,
             answer=answer_of(explained) if explained else "",
+            trouble=cluster_trouble() if explained else "",
             way_out=CLAIMED_TASK_ADVICE,
             candidates=_candidates(explained or {}),
             most=MAX_CANDIDATES,
@@ -363,11 +364,19 @@ def answer_of(explained: dict[str, Any]) -> str:
         return f"{able} is the best match. Any eligible session can claim this task when its turn comes."
     if not candidates:
         return "No session is online."
-    reasons = Counter(reason for candidate in candidates for reason in candidate["reasons"])
-    reason, count = reasons.most_common(1)[0]
-    return (
-        f"No session can claim this task: {_readable_reason(reason)} ({count} of {len(candidates)} sessions)."
+    # What keeps a matching session busy matters more than why the others do not match, and the other way round if
+    # none matches.
+    matching = [one for one in candidates if not any(map(_is_mismatch, one["reasons"]))]
+    reasons = Counter(
+        reason
+        for one in matching or candidates
+        for reason in one["reasons"]
+        if matching or _is_mismatch(reason)
     )
+    reason, count = reasons.most_common(1)[0]
+    if matching:
+        return f"No session can claim this task now: {_readable_reason(reason)} ({count} of {len(matching)} that match it)."
+    return f"No session matches this task: {reason} ({count} of {len(candidates)} sessions)."
 
 
 def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str]]]:
@@ -382,12 +391,14 @@ def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str
     ]
 
 
-def _readable_reason(reason: str) -> str:
-    """Turn a code such as no_room into words.
+def _is_mismatch(reason: str) -> bool:
+    """Return whether `reason` is a phrase such as "lacks gpu", and not a code for unavailability such as no_room."""
+    return " " in reason
 
-    A reason with spaces is left alone, because its underscores may belong to a session or capability name.
-    """
-    return reason if " " in reason else reason.replace("_", " ")
+
+def _readable_reason(reason: str) -> str:
+    """Turn a code into words. The underscores of a phrase may belong to a session or capability name."""
+    return reason if _is_mismatch(reason) else reason.replace("_", " ")
 
 
 @admin.register(TaskAttempt)

@@ -18,7 +18,7 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
-from coordination import selectors
+from coordination import selectors, services
 from coordination.access import Caller, caller_in_admin
 from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown, RejectedError
 from coordination.models import ProjectionState
@@ -106,6 +106,14 @@ def skip_regranted(
     return guarded if seen else verb
 
 
+def cluster_trouble() -> str:
+    """Return what is wrong with the cluster, or "". A page shows this if it would otherwise look up to date."""
+    try:
+        return services.cluster_status().trouble
+    except NotAvailable as error:
+        return error.detail
+
+
 def related_link_to(
     request: HttpRequest, model: type[Model], words: str, page: str, **query: object
 ) -> list[RelatedLink]:
@@ -185,7 +193,9 @@ class Window(window.Window):
             for row, answer in zip(part, answers, strict=True):
                 if isinstance(answer, CoordinationError):
                     why = answer.detail if isinstance(answer, RejectedError) else str(answer)
-                    refusals.append(f"{row} was not {done}: {why.removesuffix('.')}.")
+                    refusals.append(
+                        f"The {self.opts.verbose_name} {row} was not {done}: {why.removesuffix('.')}."
+                    )
                 else:
                     changed += 1
         for refusal in refusals[:REFUSALS_SHOWN]:

@@ -969,14 +969,19 @@ def judged(name, *reasons):
             "",
             [],
             [judged("a", "no_room"), judged("b", "failed", "lacks gpu"), judged("c", "lacks gpu")],
-            "No session can claim this task: lacks gpu (2 of 3 sessions).",
+            "No session can claim this task now: no room (1 of 1 that match it).",
         ),
-        ("", [], [judged("a", "no_room")], "No session can claim this task: no room (1 of 1 sessions)."),
+        (
+            "",
+            [],
+            [judged("a", "no_room", "lacks gpu"), judged("b", "no_room", "lacks gpu")],
+            "No session matches this task: lacks gpu (2 of 2 sessions).",
+        ),
         (
             "",
             [],
             [judged("a", "lacks cuda_12")],
-            "No session can claim this task: lacks cuda_12 (1 of 1 sessions).",
+            "No session matches this task: lacks cuda_12 (1 of 1 sessions).",
         ),
     ],
 )
