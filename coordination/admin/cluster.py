@@ -13,6 +13,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.defaultfilters import pluralize
 from django.urls import URLPattern, path, reverse
+from django.utils import timezone
 from django.utils.text import get_text_list
 
 from coordination import selectors, services
@@ -56,6 +57,7 @@ class ClusterAdmin(Window):
             "admin/coordination/cluster.html",
             "Cluster",
             status=status,
+            read_at=timezone.now(),
             sentence=sentence_of(status),
             members=[(member, badge(member.role)) for member in status.members] if status else [],
             is_reachable=status is not None and any(member.address for member in status.members),
@@ -71,7 +73,7 @@ class ClusterAdmin(Window):
         if request.method == "POST" and _NODE_ID.fullmatch(node_id):
             try:
                 services.transfer_leadership(node_id)
-                messages.success(request, f"{node_id} is now the leader.")
+                messages.success(request, f"The leader is now {node_id}.")
             except CoordinationError as error:
                 messages.error(request, _failure("Leadership was not transferred", error))
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
@@ -90,7 +92,7 @@ class ClusterAdmin(Window):
                 self._change(
                     request,
                     lambda: services.add_member(node_id, address),
-                    f"{node_id} was added as a learner. It becomes a voter once it has caught up.",
+                    f"The members now include {node_id}. A new member becomes a voter once it has caught up.",
                 )
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 
@@ -108,7 +110,9 @@ class ClusterAdmin(Window):
                     node_id=node_id,
                 )
             self._change(
-                request, lambda: services.remove_member(node_id), f"{node_id} was removed from the cluster."
+                request,
+                lambda: services.remove_member(node_id),
+                f"The member {node_id} was removed from the cluster.",
             )
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 

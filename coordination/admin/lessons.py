@@ -1,5 +1,7 @@
 """Admin pages for lessons, projects and affinities."""
 
+from typing import Any
+
 from django.contrib import admin
 from django.db.models import Count, QuerySet
 from django.http import HttpRequest
@@ -24,6 +26,10 @@ class LessonAdmin(Window):
     search_help_text = "Title or project."
     ordering = ("-priority", "created_at")
     actions = ("archive", "open_again")
+
+    def get_fields(self, request: HttpRequest, obj: Lesson | None = None) -> list[Any]:
+        """Show the status as the list does."""
+        return ["state" if name == "status" else name for name in super().get_fields(request, obj)]
 
     def actions_for(self, request: HttpRequest, lesson: Lesson) -> list[str]:
         """Offer to archive the lesson, or to reopen it if it is archived."""

@@ -241,12 +241,11 @@ class SessionAdmin(Window):
 
     @admin.display(description="lease", ordering="lease_expires_at")
     def lease(self, session: ClaudeSession) -> str:
-        """Return the time left on the lease. Deregistering ends a lease before the row's expiry time."""
-        until, now = session.lease_expires_at, timezone.now()
+        """Return the time left on the lease. The row of an offline session does not say whether it signed off."""
         return (
-            "released"
-            if session.status == "offline" and until and until > now
-            else describe_time_left(until, now)
+            "ended"
+            if session.status == "offline"
+            else describe_time_left(session.lease_expires_at, timezone.now())
         )
 
     @admin.display(description="failures in a row", ordering="consecutive_failures")

@@ -284,11 +284,12 @@ def test_task_search_matches_key_id_and_session_name(client, operator, fleet):
 
 @pytest.mark.parametrize(("failed", "words"), [(0, "completed"), (5, "ended with failures")])
 def test_lesson_is_shown_as_completed_only_if_no_task_failed(client, operator, failed, words):
-    Lesson.objects.create(
+    lesson = Lesson.objects.create(
         title="release", status="completed", tasks_total=5, tasks_completed=5 - failed, tasks_failed=failed
     )
 
     assert f"</svg>{words}</span>" in page(client, "coordination_lesson_changelist", q="release")
+    assert f"</svg>{words}</span>" in page(client, "coordination_lesson_change", lesson.pk)
 
 
 def test_index_links_to_waiting_tasks_oldest_first_each_with_its_explain_page(client, operator, fleet):
