@@ -253,6 +253,25 @@ def test_explain_page_notes_when_the_candidate_list_may_be_truncated(
     assert ("At most 100 sessions are listed" in text) is is_cut
 
 
+def test_explain_page_warns_that_a_match_is_of_no_use_while_the_cluster_is_in_trouble(
+    client, operator, fleet, monkeypatch
+):
+    def status():
+        raise NotAvailable("no leader")
+
+    explained = {
+        "session_name": "",
+        "obstacles": [],
+        "candidates": [{"session_name": "ann", "reasons": [], "score": None}],
+    }
+    monkeypatch.setattr(services, "explain_task", lambda _: explained)
+    monkeypatch.setattr(services, "cluster_status", status)
+
+    text = page(client, "coordination_task_explain", DistributedTask.objects.get().pk)
+
+    assert "This answer may not hold: no leader." in text
+
+
 def test_session_status_counters_filter_the_list(client, operator, fleet):
     text = page(client, "coordination_claudesession_changelist", status__exact="failed")
 
