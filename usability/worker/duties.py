@@ -48,7 +48,7 @@ from usability.xapi import store as xapi
 
 if TYPE_CHECKING:
     import uuid
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Mapping
 
     from django.db.models import QuerySet
 
@@ -191,10 +191,10 @@ class Duties:
             self._caught_up -= self._caught_up_in(gained)
         self._held, self._stepped_at = set(held), now
 
-    def _note_lag(self, now: dt.datetime) -> None:
+    def _note_lag(self, watermarks: Mapping[int, dt.datetime], now: dt.datetime) -> None:
         """Restart the backfill of classrooms whose detection has begun to lag by more than `LAG_MAX`."""
-        lagging = StreamPartition.objects.filter(cursor_received_at__lt=now - LAG_MAX)
-        if classroom_ids := self._caught_up_in(set(lagging.values_list("pk", flat=True))):
+        lagging = {number for number, watermark in watermarks.items() if watermark < now - LAG_MAX}
+        if classroom_ids := self._caught_up_in(lagging):
             self._tending_since = now
             self._caught_up -= classroom_ids
 
@@ -212,8 +212,11 @@ class Duties:
         batch = list(takewhile(lambda one: one not in self._in_failed_batch, due[:CLASSES_A_STEP])) or due[:1]
         self._left["snapshots"] = due[len(batch) :]
         self._in_failed_batch.update(batch)
-        taken = self._catch_up(set(batch) - self._caught_up, now)
-        self._note_lag(now)
+        watermarks = dict(
+            StreamPartition.objects.exclude(cursor_received_at=None).values_list("pk", "cursor_received_at")
+        )
+        taken = self._catch_up(set(batch) - self._caught_up, watermarks, now)
+        self._note_lag(watermarks, now)
         taken += snapshots.take_due(batch, now=now, behind=set(batch) - self._caught_up)
         self._in_failed_batch.difference_update(batch)
         return taken
@@ -223,7 +226,9 @@ class Duties:
         lacking = {classroom_id for classroom_id, _ in snapshots.find_due(classroom_ids, now=now)}
         return [one for one in classroom_ids if one in lacking or one not in self._caught_up]
 
-    def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
+    def _catch_up(
+        self, classroom_ids: Collection[uuid.UUID], watermarks: Mapping[int, dt.datetime], now: dt.datetime
+    ) -> int:
         """Backfill snapshots as far as detection has got, for classrooms where it has passed the end of the last gap.
 
         Detection must go first, because a snapshot counts the signals in its window, and the backfill would slow
@@ -232,8 +237,7 @@ class Duties:
         if not classroom_ids:
             return 0
         needed = max(self._tending_since, now - LAG_MAX)
-        up_to_date = StreamPartition.objects.filter(cursor_received_at__gte=needed)
-        judged = dict(up_to_date.values_list("pk", "cursor_received_at"))
+        judged = {number: watermark for number, watermark in watermarks.items() if watermark >= needed}
         ready = [one for one in classroom_ids if partition_of_classroom(one) in judged]
         before = min([now, *(judged[partition_of_classroom(one)] for one in ready)])
         taken = snapshots.take_missed(ready, before=before, now=now)
