@@ -364,18 +364,12 @@ def answer_of(explained: dict[str, Any]) -> str:
         return f"{able} is the best match. Any eligible session can claim this task when its turn comes."
     if not candidates:
         return "No session is online."
-    # What keeps a matching session busy matters more than why the others do not match, and the other way round if
-    # none matches.
-    matching = [one for one in candidates if not any(map(_is_mismatch, one["reasons"]))]
-    reasons = Counter(
-        reason
-        for one in matching or candidates
-        for reason in one["reasons"]
-        if matching or _is_mismatch(reason)
-    )
-    reason, count = reasons.most_common(1)[0]
-    if matching:
+    # If some sessions match the task, it does not matter why the others do not.
+    if matching := [one for one in candidates if not any(map(_is_mismatch, one["reasons"]))]:
+        [(reason, count)] = Counter(reason for one in matching for reason in one["reasons"]).most_common(1)
         return f"No session can claim this task now: {_readable_reason(reason)} ({count} of {len(matching)} that match it)."
+    mismatches = (reason for one in candidates for reason in one["reasons"] if _is_mismatch(reason))
+    [(reason, count)] = Counter(mismatches).most_common(1)
     return f"No session matches this task: {reason} ({count} of {len(candidates)} sessions)."
 
 

@@ -1000,6 +1000,12 @@ def judged(name, *reasons):
         (
             "",
             [],
+            [judged("a", "no_room")],
+            "No session can claim this task now: no room (1 of 1 that match it).",
+        ),
+        (
+            "",
+            [],
             [judged("a", "lacks cuda_12")],
             "No session matches this task: lacks cuda_12 (1 of 1 sessions).",
         ),
