@@ -792,8 +792,6 @@ def test_sweep_finds_a_metric_that_was_committed_late(room):
 
 
 def test_help_request_interrupts_at_once_and_its_state_follows_the_alert(room, alice):
-    from usability.models import HelpRequest
-
     lesson = Lesson(room, begin_of_lesson())
     asked = lesson.does(10, "p1", "help_request", item="9")
     HelpRequest.objects.create(id=asked.pk, student_id="p1", classroom=room, app_name="fractions-lab")
@@ -815,8 +813,6 @@ def test_help_request_interrupts_at_once_and_its_state_follows_the_alert(room, a
 
 @pytest.mark.parametrize("step", [None, services.on_my_way, services.resolve_alert])
 def test_expired_help_request_is_unanswered_only_if_no_teacher_responded(room, alice, step):
-    from usability.models import HelpRequest
-
     lesson = Lesson(room, begin_of_lesson())
     asked = lesson.does(10, "p1", "help_request")
     HelpRequest.objects.create(id=asked.pk, student_id="p1", classroom=room, app_name="fractions-lab")
@@ -834,8 +830,6 @@ def test_expired_help_request_is_unanswered_only_if_no_teacher_responded(room, a
 
 
 def test_second_help_request_after_help_reopens_the_alert(room, alice):
-    from usability.models import HelpRequest
-
     lesson = Lesson(room, begin_of_lesson())
     asked = [lesson.does(second, "p1", "help_request", item="9") for second in (10, 60)]
     for one in asked:
