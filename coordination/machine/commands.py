@@ -396,11 +396,13 @@ class Tick(Command, frozen=True, array_like=True, kw_only=True, tag=70):
     """Advance the logical clock by the time the leader of `term` measured since its last tick.
 
     The leader uses its monotonic clock. `elapsed_ms` is 0 for its first tick, and after a pause during which
-    nothing had a deadline.
+    nothing had a deadline. With `names_timeouts`, an attempt that reaches its time limit gets an error that says
+    so. Older log entries lack this flag.
     """
 
     elapsed_ms: int
     term: int
+    names_timeouts: bool = False
 
 
 class PolicySet(Command, frozen=True, array_like=True, kw_only=True, tag=71):

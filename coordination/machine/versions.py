@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from .commands import AffinitySet, AnyCommand, RevisionRaise, TaskUpdate
+from .commands import AffinitySet, AnyCommand, RevisionRaise, TaskUpdate, Tick
 
-DATA_VERSION = 8
+DATA_VERSION = 9
 """The newest version that this release knows. Increment it whenever an older release would replay a log differently."""
 
 OLDEST_VERSION = 6
@@ -24,6 +24,7 @@ ADDED_FIELDS: dict[type, dict[str, int]] = {
     RevisionRaise: {"outdates_locks": 7},
     TaskUpdate: {"if_run_after_ms": 8},
     AffinitySet: {"makes_room": 8},
+    Tick: {"names_timeouts": 9},
 }
 """The version that added each field since OLDEST_VERSION. A field's default must select the earlier behaviour."""
 

@@ -326,6 +326,14 @@ def test_start_moves_a_claimed_task_to_in_progress():
     assert stale.value.code == "stale-token"
 
 
+def test_attempt_that_reaches_its_timeout_says_so():
+    task = claimed(registered(), timeout_s=0.2, max_retries=0)
+
+    row = eventually(DistributedTask.objects.filter(pk=task.id, status="failed").first, what="the task's end")
+
+    assert row.error_message == "timed out: the attempt reached its timeout_s of 0.2"
+
+
 @pytest.mark.operation(81)
 def test_renew_extends_a_claim_and_rejects_a_wrong_token():
     task = claimed(registered(), claim_ttl_s=30.0)

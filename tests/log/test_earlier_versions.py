@@ -60,7 +60,7 @@ def test_data_version_is_raised_whenever_a_command_gains_a_field() -> None:
     """An older version ignores the field, so after a downgrade it would replay the journal to another state."""
     fields = sum(len(command.__struct_fields__) for command in get_args(AnyCommand))
 
-    assert (DATA_VERSION, fields) == (8, 185), "raise DATA_VERSION, then update both numbers"
+    assert (DATA_VERSION, fields) == (9, 186), "raise DATA_VERSION, then update both numbers"
     added = sum(map(len, ADDED_FIELDS.values()))
     assert (OLDEST_VERSION, fields - added) == (6, 182), "list a new field in ADDED_FIELDS"
 
@@ -69,8 +69,9 @@ def test_commands_keep_exactly_the_fields_that_a_version_knows() -> None:
     tick = Tick(elapsed_ms=1, term=2)
     update = TaskUpdate(task_id="t", delay_ms=5, if_run_after_ms=9)
     jump = RevisionRaise(revision=7, outdates_locks=True)
-    commands: list[AnyCommand] = [tick, update, jump]
+    commands: list[AnyCommand] = [Tick(elapsed_ms=1, term=2, names_timeouts=True), update, jump]
 
-    assert as_of(8, commands) == commands
+    assert as_of(9, commands) == commands
+    assert as_of(8, commands) == [tick, update, jump]
     assert as_of(7, commands) == [tick, TaskUpdate(task_id="t", delay_ms=5), jump]
     assert as_of(6, commands) == [tick, TaskUpdate(task_id="t", delay_ms=5), RevisionRaise(revision=7)]

@@ -101,18 +101,6 @@ GOLDEN = {
 }
 
 
-def golden(log: list[AnyCommand], version: int) -> dict[str, str]:
-    payload = codec.encode_batch(Batch(version=version, stamp_ms=STAMP_MS, commands=log))
-    machine = Machine()
-    applied = machine.apply(payload)
-    return {
-        "batch": payload.hex(),
-        "outcomes": msgspec.msgpack.encode(applied.outcomes).hex(),
-        "events": msgspec.msgpack.encode(applied.events).hex(),
-        "snapshot": machine.snapshot().hex(),
-    }
-
-
 @pytest.mark.parametrize("name", GOLDEN)
 def test_golden_log_replays_to_the_golden_bytes(name):
     """If this fails, the logs and snapshots of running clusters have changed their meaning."""
@@ -162,10 +150,17 @@ def test_snapshot_of_an_earlier_version_is_restored():
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_commands_encode_to_the_golden_bytes(name):
-    fixed = json.loads((FOLDER / name).read_text())["batch"]
+def test_commands_encode_as_in_the_golden_log_except_for_appended_fields(name):
+    """An earlier release reads the fields that it knows by their positions, and ignores the rest."""
+    version, *_ = fixed = msgspec.msgpack.decode(
+        bytes.fromhex(json.loads((FOLDER / name).read_text())["batch"])
+    )
 
-    assert golden(GOLDEN[name], codec.decode_batch(bytes.fromhex(fixed)).version)["batch"] == fixed
+    *head, today = msgspec.msgpack.decode(
+        codec.encode_batch(Batch(version=version, stamp_ms=STAMP_MS, commands=GOLDEN[name]))
+    )
+
+    assert [*head, [new[: len(old)] for new, old in zip(today, fixed[-1], strict=True)]] == fixed
 
 
 def test_golden_logs_cover_every_command_type():

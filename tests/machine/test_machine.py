@@ -1180,6 +1180,27 @@ def test_claim_ttl_is_the_shorter_of_claim_ttl_and_attempt_timeout(ttl_ms, timeo
     assert granted.ttl_ms == renewed.ttl_ms == 5_000
 
 
+@pytest.mark.parametrize(
+    ("ttl_ms", "timeout_ms", "names_timeouts", "error"),
+    [
+        (60_000, 1_500, True, "timed out: the attempt reached its timeout_s of 1.5"),
+        (1_500, 60_000, True, "claim expired"),
+        (1_500, 0, True, "claim expired"),
+        (60_000, 1_500, False, "claim expired"),  # as older log entries are replayed
+    ],
+)
+def test_error_tells_a_timeout_from_a_claim_that_was_not_renewed(ttl_ms, timeout_ms, names_timeouts, error):
+    driver = MachineDriver()
+    driver.register("ann")
+    driver.enqueue("t", claim_ttl_ms=ttl_ms, timeout_ms=timeout_ms)
+    claim(driver)
+
+    applied = driver.apply(commands.Tick(elapsed_ms=2_000, term=0, names_timeouts=names_timeouts))
+
+    (directive,) = driver.machine.state.session_named("ann").directives
+    assert applied.events[0].event.error == directive.reason == error
+
+
 def busy_cluster():
     driver = MachineDriver()
     driver.register("ann")

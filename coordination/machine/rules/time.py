@@ -47,7 +47,13 @@ def tick(state: State, command: Tick) -> Decision:
     while (due := state.next_due(state.clock_ms)) is not None:
         if expired == state.policy.max_expiries_per_tick:
             return TickAnswer(clock_ms=state.clock_ms, expired=expired, more=True)
-        yield from _ON_DUE[due.kind](state, due.key)
+        match due.kind:
+            case DueKind.SESSION:
+                yield from _on_session_due(state, due.key)
+            case DueKind.TASK:
+                yield from _on_task_due(state, due.key, names_timeouts=command.names_timeouts)
+            case DueKind.LOCK:
+                yield from _on_lock_due(state, due.key)
         yield EndRevision()
         expired += 1
         assert state.next_due(state.clock_ms) != due, f"{due} is due again after it was dealt with"
@@ -84,7 +90,7 @@ def _on_session_due(state: State, session_id: str) -> Effects:
     )
 
 
-def _on_task_due(state: State, task_id: str) -> Effects:
+def _on_task_due(state: State, task_id: str, *, names_timeouts: bool) -> Effects:
     """End a task's delay, or expire its claim: requeue it, notify the session and count a failure."""
     task = state.tasks[task_id]
     claim = task.claim
@@ -92,13 +98,14 @@ def _on_task_due(state: State, task_id: str) -> Effects:
         yield TaskReady(task_id=task_id)
         return
     session = state.sessions[claim.session_id]
-    yield from requeue_or_fail(state, task, AttemptOutcome.EXPIRED, "claim expired")
+    error = "claim expired"
+    if names_timeouts and claim.expires_ms == claim.deadline_ms:
+        error = f"timed out: the attempt reached its timeout_s of {task.spec.timeout_ms / 1000:.15g}"
+    yield from requeue_or_fail(state, task, AttemptOutcome.EXPIRED, error)
     yield from queue_directive(
         state,
         session,
-        Directive(
-            kind=DirectiveKind.CANCEL_TASK, task_id=task_id, claim_token=claim.token, reason="claim expired"
-        ),
+        Directive(kind=DirectiveKind.CANCEL_TASK, task_id=task_id, claim_token=claim.token, reason=error),
     )
     yield from note_failure(state, session, task.spec.lesson_id)
 
@@ -141,10 +148,3 @@ def correct_stamp(state: State, command: StampCorrect) -> Decision:
     if command.stamp_ms < state.stamp_ms:
         yield StampCorrected(stamp_ms=command.stamp_ms, ahead_ms=state.stamp_ms - command.stamp_ms)
     return Done()
-
-
-_ON_DUE = {
-    DueKind.SESSION: _on_session_due,
-    DueKind.TASK: _on_task_due,
-    DueKind.LOCK: _on_lock_due,
-}

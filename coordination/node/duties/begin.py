@@ -141,7 +141,7 @@ class BeginDuty:
         # Until the log has a policy, each member uses its own configured one.
         if policy != self._policy or not has_begun:
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
-        commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
+        commands.append(Tick(elapsed_ms=0, term=status.term, names_timeouts=True, actor=ACTOR))
         self._submit(commands)
         if passed_ms >= UNCOUNTED_MS_MIN:
             shorten_waits(self._replica, self._submit, ends_ms, rows.clock_ms)

@@ -75,8 +75,9 @@ class TickDuty:
             measured_s, elapsed_ms = now_s, min(elapsed_ms, TICK_COUNTED_MS_MAX)
         else:
             measured_s = self._ticked_s + elapsed_ms / 1000  # carry the sub-millisecond rest forward
+        tick = Tick(elapsed_ms=elapsed_ms, term=self._term, names_timeouts=True, actor=ACTOR)
         try:
-            (outcome,) = self._submit([Tick(elapsed_ms=elapsed_ms, term=self._term, actor=ACTOR)])
+            (outcome,) = self._submit([tick])
         except CoordinationError as failure:
             # The tick may or may not have been applied. Never count its time again: omitting it can only make
             # a lease longer.
