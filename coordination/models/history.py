@@ -43,7 +43,8 @@ class ProjectionState(models.Model):
     """The watermark: the last revision written to these tables, and the node and cluster that wrote it.
 
     `reserved_by` is a cluster that is taking the database over, until its first write. `voters` are the ids of
-    the cluster's voting members (see `node.founding`).
+    the cluster's voting members (see `node.founding`). `clock_offset_ms` is what the rows' deadlines add to the
+    logical clock to give Unix milliseconds; it is null until the first write.
     """
 
     id = models.SmallIntegerField(primary_key=True, default=1)
@@ -52,6 +53,7 @@ class ProjectionState(models.Model):
     term = models.BigIntegerField(default=0, db_default=0)
     node_id = models.CharField(max_length=255, blank=True, default="", db_default="")
     clock_ms = models.BigIntegerField(default=0, db_default=0)
+    clock_offset_ms = models.BigIntegerField(null=True, blank=True)
     reserved_by = models.CharField(max_length=64, blank=True, default="", db_default="")
     voters = ArrayField(models.TextField(), blank=True, default=list, db_default=[])
     reconciled_count = models.PositiveIntegerField(default=0, db_default=0)

@@ -11,6 +11,9 @@ from datetime import datetime
 from django.db import connection
 from django.db.backends.utils import CursorWrapper
 
+from coordination.machine.events import Recorded
+from coordination.machine.state import State
+
 WATERMARK_LIVE_S = 10.0
 """Another cluster that touched the watermark this recently counts as running, so its database is not taken over."""
 IDLE_TRANSACTION_TIMEOUT = "30s"
@@ -31,13 +34,15 @@ class WriterIdentity:
 class Watermark:
     """The last projected revision, the cluster that wrote it, and the time since its leader last touched it.
 
-    `reserved_by` is a cluster that is about to take the database over.
+    `reserved_by` is a cluster that is about to take the database over. `clock_offset_ms` (see `ProjectionState`)
+    is read only with the lock.
     """
 
     revision: int
     cluster_id: str
     age_s: float = math.inf
     reserved_by: str = ""
+    clock_offset_ms: int | None = None
 
     def is_foreign_to(self, cluster_id: str) -> bool:
         """Return whether a cluster other than `cluster_id` wrote the projection."""
@@ -131,7 +136,8 @@ def lock_watermark(cursor: CursorWrapper) -> Watermark:
     If this node hangs, PostgreSQL ends the transaction after IDLE_TRANSACTION_TIMEOUT.
     """
     select = (
-        "SELECT revision, cluster_id, reserved_by, set_config('idle_in_transaction_session_timeout', %s, true)"
+        "SELECT revision, cluster_id, reserved_by, clock_offset_ms,"
+        " set_config('idle_in_transaction_session_timeout', %s, true)"
         " FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
     )
     cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
@@ -140,21 +146,27 @@ def lock_watermark(cursor: CursorWrapper) -> Watermark:
         cursor.execute("INSERT INTO coordination_projectionstate (id) VALUES (1) ON CONFLICT DO NOTHING")
         cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
         found = cursor.fetchone()
-    revision, cluster_id, reserved_by, _ = found
-    return Watermark(revision, cluster_id, reserved_by=reserved_by)
+    revision, cluster_id, reserved_by, clock_offset_ms, _ = found
+    return Watermark(revision, cluster_id, reserved_by=reserved_by, clock_offset_ms=clock_offset_ms)
 
 
 def advance_watermark(
-    cursor: CursorWrapper, revision: int, clock_ms: int, writer: WriterIdentity, *, reconciled: int = 0
+    cursor: CursorWrapper,
+    reached: Recorded | State,
+    clock_offset_ms: int,
+    writer: WriterIdentity,
+    *,
+    reconciled: int = 0,
 ) -> None:
-    """Move the locked watermark to `revision`. Call this last, since the lease is renewed from this moment."""
+    """Move the locked watermark to an event or a state. Call this last, since the lease is renewed from this moment."""
     cursor.execute(
-        "UPDATE coordination_projectionstate SET revision = %s, clock_ms = %s, term = %s, node_id = %s,"
-        " cluster_id = %s, voters = %s, reserved_by = '', reconciled_count = reconciled_count + %s,"
-        " updated_at = statement_timestamp() WHERE id = 1",
+        "UPDATE coordination_projectionstate SET revision = %s, clock_ms = %s, clock_offset_ms = %s, term = %s,"
+        " node_id = %s, cluster_id = %s, voters = %s, reserved_by = '',"
+        " reconciled_count = reconciled_count + %s, updated_at = statement_timestamp() WHERE id = 1",
         [
-            revision,
-            clock_ms,
+            reached.revision,
+            reached.clock_ms,
+            clock_offset_ms,
             writer.term,
             writer.node_id,
             writer.cluster_id,

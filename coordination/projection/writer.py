@@ -33,6 +33,8 @@ CLOCK_REVISION_MIN = 10**15
 """The year 2001 in microseconds. Only a cluster that took its first revision from the clock gets this high."""
 OFFERED_WITHIN_MS = 10_000
 """A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
+STANDSTILL_MS_MIN = 2_000
+"""Deadlines are moved once the logical clock has lost this much against the wall clock. Less may be a late tick."""
 REASON_LOST = "the reason was lost during a gap in the projection"
 
 
@@ -64,8 +66,8 @@ def project(events: Sequence[Recorded], writer: WriterIdentity) -> int:
         _require_next(new, watermark, writer)
         if not new:
             return watermark.revision
-        _write_in_parts(cursor, new)
-        advance_watermark(cursor, new[-1].revision, new[-1].clock_ms, writer)
+        offset_ms = _write_in_parts(cursor, new, watermark.clock_offset_ms)
+        advance_watermark(cursor, new[-1], offset_ms, writer)
         return new[-1].revision
 
 
@@ -79,25 +81,44 @@ def _require_next(new: Sequence[Recorded], watermark: Watermark, writer: WriterI
         last = recorded.revision
 
 
-def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
-    """Fold and write `events`, flushing the batch at each event whose effect depends on what is already written."""
+def _write_in_parts(cursor: CursorWrapper, events: Sequence[Recorded], offset_ms: int | None) -> int:
+    """Fold and write `events`, flushing the batch at each event whose effect depends on what is already written.
+
+    `offset_ms` is the clock offset that the rows' deadlines assume. Return the one that they assume afterwards.
+    """
+    if offset_ms is None:
+        offset_ms = _clock_offset_ms(events[0])
     changes = Changes()
     for recorded in events:
         event = recorded.event
-        if type(event) in (TermStarted, StampCorrected, LessonDeleted) or _may_change_owner(
-            recorded, changes
+        lost_ms = _clock_offset_ms(recorded) - offset_ms
+        # A falling offset is otherwise ignored: among nodes whose clocks differ, it falls and recovers all the time.
+        has_offset_moved = lost_ms >= STANDSTILL_MS_MIN or type(event) is StampCorrected
+        if (
+            has_offset_moved
+            or type(event) in (TermStarted, LessonDeleted)
+            or _may_change_owner(recorded, changes)
         ):
             _write(cursor, changes)
             changes = Changes()
         if type(event) is TermStarted:
-            _extend_deadlines(cursor, event.extended_ms)
+            _move_deadlines(cursor, event.extended_ms)
         elif type(event) is StampCorrected:
             _cap_lock_acquired_at(cursor, event.stamp_ms)
+        if has_offset_moved:
+            _move_deadlines(cursor, lost_ms)
+            offset_ms += lost_ms
         fold(recorded, changes)
         if type(event) is LessonDeleted:
             _write(cursor, changes)
             changes = Changes()
     _write(cursor, changes)
+    return offset_ms
+
+
+def _clock_offset_ms(at: Recorded | State) -> int:
+    """Return how far the wall clock is ahead of the logical clock. This grows while the logical one stands still."""
+    return at.stamp_ms - at.clock_ms
 
 
 def _may_change_owner(recorded: Recorded, changes: Changes) -> bool:
@@ -114,9 +135,9 @@ def _may_change_owner(recorded: Recorded, changes: Changes) -> bool:
     )
 
 
-def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
-    """Extend the deadline of every lease, claim and lock, as the start of a new term does in the state machine."""
-    by = [extended_ms / 1000]
+def _move_deadlines(cursor: CursorWrapper, by_ms: int) -> None:
+    """Move the deadline of every lease, claim and lock, although no event names them."""
+    by = [by_ms / 1000]
     cursor.execute(
         "UPDATE coordination_claudesession SET lease_expires_at = lease_expires_at + make_interval(secs => %s)"
         " WHERE status <> 'offline'",
@@ -128,7 +149,9 @@ def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
         by,
     )
     cursor.execute(
-        "UPDATE coordination_distributedlock SET expires_at = expires_at + make_interval(secs => %s)", by
+        "UPDATE coordination_distributedlock"
+        " SET expires_at = GREATEST(acquired_at, expires_at + make_interval(secs => %s))",
+        by,
     )
 
 
@@ -291,7 +314,7 @@ def reconcile(state: State, writer: WriterIdentity) -> int:
         is_foreign = watermark.is_foreign_to(writer.cluster_id)
         _rewrite(cursor, state, watermark, is_lost=is_foreign)
         _note_gap(cursor, state, watermark, is_lost=is_foreign)
-        advance_watermark(cursor, state.revision, state.clock_ms, writer, reconciled=1)
+        advance_watermark(cursor, state, _clock_offset_ms(state), writer, reconciled=1)
         return state.revision
 
 

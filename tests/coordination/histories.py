@@ -63,6 +63,7 @@ class History:
         self.machine = Machine(policy or Policy(claim_ttl_ms=20_000, max_elapsed_ms=60_000))
         self.events: list[Recorded] = []
         self.requests = 0
+        self.stood_still_ms = 0  # wall-clock time that the logical clock has not counted
 
     @property
     def state(self):
@@ -70,12 +71,14 @@ class History:
 
     def submit(self, *commands: AnyCommand, elapsed_ms: int = 0) -> list[Accepted | Rejected]:
         """Apply `commands` as one log entry, with a wall-clock stamp that tracks the logical clock."""
-        stamp_ms = BASE_MS + self.state.clock_ms + elapsed_ms
+        stamp_ms = BASE_MS + self.state.clock_ms + self.stood_still_ms + elapsed_ms
         applied = self.machine.apply(codec.encode_batch(Batch(stamp_ms=stamp_ms, commands=list(commands))))
         self.events.extend(applied.events)
         return applied.outcomes
 
     def tick(self, elapsed_ms: int, term: int = 1) -> None:
+        if term > self.state.term and elapsed_ms:
+            self.tick(0, term)  # a leader's first tick has no time to count
         self.submit(Tick(elapsed_ms=elapsed_ms, term=term), elapsed_ms=elapsed_ms)
 
     def after(self, revision: int) -> list[Recorded]:

@@ -24,6 +24,7 @@ from coordination.machine.commands import (
     RevisionRaise,
     SessionDeregister,
     SessionFailure,
+    SessionHeartbeat,
     SessionRegister,
     SessionTransition,
     SessionUpdate,
@@ -42,7 +43,7 @@ from coordination.machine.commands import (
 from coordination.machine.events import LessonDeleted
 from coordination.machine.kinds import SessionStatus, Tier
 from coordination.machine.policy import Policy
-from coordination.machine.state import State, state_of
+from coordination.machine.state import State, state_of, wall_ms
 from coordination.models import (
     ClaudeSession,
     CoordinationEvent,
@@ -630,24 +631,79 @@ def test_new_cluster_after_total_data_loss_starts_above_the_watermark():
     assert CoordinationEvent.objects.get(kind="projection_reconciled").data["cluster_was_lost"] is True
 
 
-def test_new_term_extends_projected_leases_claims_and_locks():
+def history_with_deadlines() -> History:
     base_rows()
     history = History()
     history.play(BUSY[:5])
     history.submit(*[LockAcquire(lock_key="k", owner_id="x", ttl_ms=60_000)] * 2)
+    return history
 
-    def deadlines() -> list[datetime]:
-        project(history.events, US)
-        return [
-            ClaudeSession.objects.get(session_name="ann").lease_expires_at,
-            DistributedTask.objects.get(pk=TASKS[0]).claim_expires_at,
-            DistributedLock.objects.get(pk="k").expires_at,
-        ]
 
-    before = deadlines()
+def projected_deadlines(history: History) -> list[datetime]:
+    project(history.events, US)
+    return [
+        ClaudeSession.objects.get(session_name="ann").lease_expires_at,
+        DistributedTask.objects.get(pk=TASKS[0]).claim_expires_at,
+        DistributedLock.objects.get(pk="k").expires_at,
+    ]
+
+
+def test_new_term_extends_projected_leases_claims_and_locks():
+    history = history_with_deadlines()
+    before = projected_deadlines(history)
+
     history.tick(0, term=9)
 
-    assert deadlines() == [one + timedelta(milliseconds=history.state.policy.lease_ms) for one in before]
+    lease = timedelta(milliseconds=history.state.policy.lease_ms)
+    assert projected_deadlines(history) == [one + lease for one in before]
+
+
+@pytest.mark.parametrize("write_before", [None, project, reconcile])
+@pytest.mark.parametrize("is_renewed_first", [False, True])
+def test_rows_show_that_deadlines_waited_for_the_end_of_an_outage(write_before, is_renewed_first):
+    history = history_with_deadlines()
+    if write_before:
+        write_before(history.events if write_before is project else history.state, US)
+
+    history.stood_still_ms = 7_200_000
+    if is_renewed_first:
+        history.submit(SessionHeartbeat(session_name="ann", lease_token=history.lease_of("ann")))
+        project(history.events, US)
+    history.tick(0, term=9)
+
+    state = history.state
+    logical_ms = [
+        state.session_named("ann").lease_expires_ms,
+        state.tasks[TASKS[0]].claim.expires_ms,
+        state.locks["k"].expires_ms,
+    ]
+    assert [one.timestamp() for one in projected_deadlines(history)] == [
+        wall_ms(state, one) / 1000 for one in logical_ms
+    ]
+
+
+def test_short_stalls_move_the_deadlines_once_they_add_up():
+    history = history_with_deadlines()
+    before = projected_deadlines(history)
+
+    moved_s = []
+    for task_id in TASKS[2:7]:
+        history.stood_still_ms += 1_500
+        history.submit(TaskEnqueue(task_id=task_id, spec=TaskSpec(task_type="t")))
+        moved_s.append((projected_deadlines(history)[0] - before[0]).total_seconds())
+
+    assert moved_s == [0, 3, 3, 6, 6]
+
+
+def test_deadlines_return_when_a_fast_clock_is_corrected():
+    history = history_with_deadlines()
+    before = projected_deadlines(history)
+    history.submit(TaskEnqueue(task_id=TASKS[5], spec=TaskSpec(task_type="t")), elapsed_ms=10**10)
+    project(history.events, US)
+
+    history.submit(StampCorrect(stamp_ms=BASE_MS))
+
+    assert projected_deadlines(history) == before
 
 
 def test_lesson_deleted_event_removes_a_row_that_the_service_left_behind():

@@ -61,7 +61,9 @@ def take_results(task_id: uuid.UUID) -> None:
         duration_ms=0,
     )
     with connection.cursor() as cursor:
-        _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=done)])
+        _write_in_parts(
+            cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=done)], offset_ms=0
+        )
 
 
 def claim(task_id: uuid.UUID, session_name: str) -> None:
@@ -77,7 +79,9 @@ def claim(task_id: uuid.UUID, session_name: str) -> None:
         pushed=False,
     )
     with connection.cursor() as cursor:
-        _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=claimed)])
+        _write_in_parts(
+            cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=claimed)], offset_ms=0
+        )
     connection.check_constraints()  # as the commit would
 
 
@@ -133,7 +137,9 @@ def test_heartbeat_changes_no_index():
     )
 
     with connection.cursor() as cursor:
-        _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=renewed)])
+        _write_in_parts(
+            cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=renewed)], offset_ms=0
+        )
 
         cursor.execute("SELECT pg_stat_get_xact_tuples_hot_updated(%s::regclass)", [SESSIONS])
         assert cursor.fetchone() == (1,)
