@@ -160,8 +160,9 @@ class NewSessionSerializer(StrictSerializer):
         default=False,
         help_text=(
             "If true, the cluster may assign tasks of any type to the session without a claim "
-            "request. Each arrives as an `assigned` directive in a heartbeat response. Get its "
-            "`task_data` from the next claim, or by retrieving the task."
+            "request. Each arrives as an `assigned` directive, which every heartbeat response repeats "
+            "until you start or renew the task, or a claim returns it. Get its `task_data` from that "
+            "claim, or by retrieving the task."
         ),
     )
     lease_token = StrictIntegerField(

@@ -186,10 +186,15 @@ class TaskEnqueue(Command, frozen=True, array_like=True, kw_only=True, tag=20):
 
 
 class TaskAssign(Command, frozen=True, array_like=True, kw_only=True, tag=21):
-    """Push a pending task to a session. With an empty `session_name`, the machine picks the best one."""
+    """Push a pending task to a session. With an empty `session_name`, the machine picks the best one.
+
+    With `allows_for_delivery`, the claim and the attempt last one heartbeat interval longer, which is how long
+    the session may take to learn of them. Older log entries lack this flag.
+    """
 
     task_id: str
     session_name: str = ""
+    allows_for_delivery: bool = False
 
 
 class TaskClaim(Command, frozen=True, array_like=True, kw_only=True, tag=22):

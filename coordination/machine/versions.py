@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from .commands import AffinitySet, AnyCommand, RevisionRaise, TaskUpdate, Tick
+from .commands import AffinitySet, AnyCommand, RevisionRaise, TaskAssign, TaskUpdate, Tick
 
 DATA_VERSION = 9
 """The newest version that this release knows. Increment it whenever an older release would replay a log differently."""
@@ -24,6 +24,7 @@ ADDED_FIELDS: dict[type, dict[str, int]] = {
     RevisionRaise: {"outdates_locks": 7},
     TaskUpdate: {"if_run_after_ms": 8},
     AffinitySet: {"makes_room": 8},
+    TaskAssign: {"allows_for_delivery": 9},
     Tick: {"names_timeouts": 9},
 }
 """The version that added each field since OLDEST_VERSION. A field's default must select the earlier behaviour."""

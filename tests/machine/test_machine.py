@@ -1201,6 +1201,23 @@ def test_error_tells_a_timeout_from_a_claim_that_was_not_renewed(ttl_ms, timeout
     assert applied.events[0].event.error == directive.reason == error
 
 
+@pytest.mark.parametrize("limit", ["claim_ttl_ms", "timeout_ms"])
+@pytest.mark.parametrize(("allows_for_delivery", "told"), [(True, "assigned"), (False, "cancel_task")])
+def test_pushed_task_has_its_whole_time_left_at_the_next_heartbeat(limit, allows_for_delivery, told):
+    """Older log entries made no allowance, so a short task could use up its retries before anybody heard of it."""
+    driver = MachineDriver()
+    lease_token = driver.register("ann", accepts_push=True, lease_ms=90_000)
+    driver.enqueue("t", **{limit: 5_000})
+    driver.submit(commands.TaskAssign(task_id="t", allows_for_delivery=allows_for_delivery))
+
+    driver.wait(30_000)
+    beat = driver.submit(commands.SessionHeartbeat(session_name="ann", lease_token=lease_token))
+
+    (directive,) = beat.value.directives
+    assert directive.kind == told
+    assert not allows_for_delivery or directive.grant.ttl_ms == 5_000
+
+
 def busy_cluster():
     driver = MachineDriver()
     driver.register("ann")

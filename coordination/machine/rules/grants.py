@@ -12,11 +12,16 @@ def ttl_ms(state: State, task: Task) -> int:
     return task.spec.claim_ttl_ms or state.policy.claim_ttl_ms
 
 
-def claim_event(state: State, session: Session, task: Task, *, pushed: bool, score: int) -> TaskClaimed:
-    """Return the event for a new claim. Its token is the revision of the command that grants it."""
+def claim_event(
+    state: State, session: Session, task: Task, *, pushed: bool, score: int, delivery_ms: int = 0
+) -> TaskClaimed:
+    """Return the event for a new claim. Its token is the revision of the command that grants it.
+
+    `delivery_ms` is added to the claim's TTL and to the attempt's time limit.
+    """
     spec = task.spec
-    deadline_ms = state.deadline_ms(spec.timeout_ms) if spec.timeout_ms else 0
-    expires_ms = state.deadline_ms(ttl_ms(state, task))
+    deadline_ms = state.deadline_ms(delivery_ms + spec.timeout_ms) if spec.timeout_ms else 0
+    expires_ms = state.deadline_ms(delivery_ms + ttl_ms(state, task))
     return TaskClaimed(
         task_id=task.task_id,
         session_id=session.session_id,

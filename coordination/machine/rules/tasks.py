@@ -357,7 +357,8 @@ def assign(state: State, command: TaskAssign) -> Decision:
     if choice is None:
         return Refusal(RejectionCode.CONFLICT, f"no session can be given task {task.task_id} now")
     session, score = choice
-    yield claim_event(state, session, task, pushed=True, score=score.total)
+    delivery_ms = session.heartbeat_interval_ms(state.policy) if command.allows_for_delivery else 0
+    yield claim_event(state, session, task, pushed=True, score=score.total, delivery_ms=delivery_ms)
     yield from count_lesson(state, task.spec.lesson_id, started=True)
     yield from use_affinity(state, session, task.spec.lesson_id)
     yield count_session(state, session)

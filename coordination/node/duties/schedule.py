@@ -71,7 +71,10 @@ class ScheduleDuty:
         # Plan again even after a rejection: that session has changed, and another may fit.
         self._is_changed = True
         outcomes = self._submit(
-            [TaskAssign(task_id=task_id, session_name=name, actor=ACTOR) for task_id, name in plan.items()]
+            [
+                TaskAssign(task_id=task_id, session_name=name, allows_for_delivery=True, actor=ACTOR)
+                for task_id, name in plan.items()
+            ]
         )
         assigned = sum(isinstance(outcome, Accepted) for outcome in outcomes)
         meters.TASKS_PUSHED.labels("assigned").inc(assigned)
