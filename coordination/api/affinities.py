@@ -50,6 +50,15 @@ class AffinitySerializer(RowSerializer):
         )
 
 
+class ScoreField(StrictFloatField):
+    """A score, rounded to thousandths as the state machine keeps it, because a write's response repeats it."""
+
+    def run_validation(self, data: Any) -> float:
+        """Round after checking the range."""
+        score: float = super().run_validation(data)
+        return round(score * 1000) / 1000
+
+
 class ChangedAffinitySerializer(StrictSerializer):
     """Changes to an affinity. Omitted fields keep their values."""
 
@@ -69,7 +78,7 @@ class ChangedAffinitySerializer(StrictSerializer):
         allow_null=True,
         help_text="The affinity has no effect from this time on. Null for no limit.",
     )
-    affinity_score = StrictFloatField(
+    affinity_score = ScoreField(
         min_value=0,
         max_value=1,
         required=False,

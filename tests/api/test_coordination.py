@@ -1022,7 +1022,7 @@ def test_affinity_is_created_read_patched_listed_and_deleted(site, name):
     address = f"affinities/{made.json()['id']}"
     seen = site.agent("GET", f"{address}?min_index={made.index}").json()
     assert (seen["session_name"], seen["affinity_score"]) == (session["session_name"], 0.7)
-    changed = site.agent("PATCH", address, {"affinity_score": 0.2})
+    changed = site.agent("PATCH", address, {"affinity_score": 0.2004})  # stored in thousandths
     assert changed.json()["affinity_score"] == 0.2, changed.body
     listed = site.agent(
         "GET", f"affinities?session_name={session['session_name']}&min_index={changed.index}"
