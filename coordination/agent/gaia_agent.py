@@ -724,7 +724,7 @@ class Session:
         if state.get("lease_token"):
             body["lease_token"] = state["lease_token"]
         try:
-            granted = self._send_registration(state, body, **kwargs)
+            granted = self._register_with_lesson_if_any(state, body, **kwargs)
         except AgentError as error:
             # A conflict with `current_task_count` is about our own session's task limit, not about its name.
             if error.code == REFUSED and "current_task_count" not in error.body:
@@ -734,6 +734,7 @@ class Session:
         self.state_file.store_lease(
             granted["lease_token"],
             session_name=self.name,
+            lesson_id=options.get("lesson_id"),
             has_ended=False,
             heartbeat_interval_s=granted["heartbeat_interval_s"],
             quiet_until=next_renewal_at(granted["heartbeat_interval_s"]),
@@ -746,6 +747,19 @@ class Session:
         else:
             self._store_suspension(granted["status"], granted["lease_token"])
         return granted
+
+    def _register_with_lesson_if_any(
+        self, state: dict[str, Any], body: dict[str, Any], **kwargs: Any
+    ) -> dict[str, Any]:
+        """Register, without the lesson if it was deleted since the last registration. The session then has none."""
+        try:
+            return self._send_registration(state, body, **kwargs)
+        except AgentError as error:
+            is_deleted = error.code == INVALID and str(error).startswith("body.lesson_id:")
+            if not is_deleted or body["lesson_id"] != state.get("lesson_id"):
+                raise
+        rest = {name: value for name, value in body.items() if name != "lesson_id"}
+        return self._send_registration(state, rest, **kwargs)
 
     def _send_registration(
         self, state: dict[str, Any], body: dict[str, Any], **kwargs: Any
@@ -2224,14 +2238,18 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
 
 
 def _settle(session: Session, claims: dict[str, int]) -> None:
-    """Report on the tasks at the end of a turn, ignoring claims that have already ended."""
+    """Report on the tasks at the end of a turn. Raises AgentError with the reports that were not recorded."""
     reports, failures = session.state_file.read().get("reports", {}), []
     # Reports that have failed before go last, because the hook has time for only one that gets no answer.
     for task_id in sorted(claims, key=lambda task_id: task_id in reports):
         try:
             session.settle(task_id, claims[task_id], {"completed_by": "hook"})
         except AgentError as error:
-            if error.code not in (STALE, MISSING):
+            if error.code in (STALE, MISSING):
+                failures.append(
+                    f"the work on task {task_id} was not recorded, as its claim had ended: {error}"
+                )
+            else:
                 failures.append(
                     f"task {task_id} may not be recorded as completed or failed, and may run again: {error}"
                 )

@@ -209,6 +209,20 @@ def test_worker_stops_a_cancelled_task_and_exits_when_drained(live, tmp_path):
     assert seen(live, task_id)["status"] == "cancelled"
 
 
+def test_deleted_lesson_stops_only_a_session_that_never_had_it(live):
+    lesson_id = live.site.admin("POST", "lessons", {"title": live.task_type}).json()["id"]
+    session = f"sessions/{live.environment['GAIA_SESSION']}"
+    assert live("register", "--lesson", lesson_id).returncode == 0
+    assert live.site.admin("DELETE", f"lessons/{lesson_id}").status == 204
+
+    for _ in range(2):
+        assert live.site.admin("DELETE", session).status == 200  # as if its lease had expired
+        again = live("register", "--json", "--lesson", lesson_id)
+        assert (again.returncode, json.loads(again.stdout)["lesson_id"]) == (0, None)
+
+    assert live("register", "--lesson", str(uuid.uuid4())).returncode == gaia_agent.INVALID
+
+
 def test_two_commands_under_one_lock_do_not_overlap(live, tmp_path):
     key, log = f"lock-{uuid.uuid4().hex}", tmp_path / "log"
     program = (

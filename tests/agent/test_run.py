@@ -2538,13 +2538,15 @@ def test_hooks_do_nothing_in_an_assistant_started_by_a_worker(server, agent):
     assert len(server.received("DELETE sessions/ann")) == 1
 
 
-def test_stop_hook_forgets_a_stale_claim(server, agent):
+def test_stop_hook_tells_the_user_once_of_a_claim_that_had_ended(server, agent):
     server.with_tasks(task(1)).on("POST tasks/t1/complete", problem(412, "stale-token"))
     agent.register()
     agent("claim")
 
-    assert [agent("hook", "Stop").stdout for _ in range(2)] == ["", ""]
-    assert len(server.received("POST tasks/t1/complete")) == 1
+    first, second = (agent("hook", "Stop").stdout for _ in range(2))
+
+    assert "the work on task t1 was not recorded" in json.loads(first)["systemMessage"]
+    assert (second, len(server.received("POST tasks/t1/complete"))) == ("", 1)
 
 
 def test_stop_hook_names_the_task_that_it_could_not_complete_and_tries_again(server, agent):
