@@ -284,6 +284,8 @@ WHOLE = statement(
         {"timestamp": "2026-03-01T09:00:00Z"},
         {"timestamp": None},
         {"attachments": [described(b"another picture", **ELSEWHERE)]},
+        {"attachments": [described(PICTURE, **ELSEWHERE) | {"usageType": "https://example.org/certificate"}]},
+        {"attachments": [described(PICTURE, **ELSEWHERE) | {"contentType": "text/html"}]},
         {"attachments": None},
     ],
 )

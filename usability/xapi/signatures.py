@@ -73,9 +73,11 @@ def claims_of(whole: dict[str, Any]) -> Claims:
     if "timestamp" in whole:
         claims.add(("timestamp", moment(whole["timestamp"], ())))
     if attached := sorted(
-        one["sha2"].lower() for one in whole.get("attachments", ()) if not is_signature(one)
+        (one["sha2"].lower(), one["usageType"], one["contentType"])
+        for one in whole.get("attachments", ())
+        if not is_signature(one)
     ):
-        claims.add(("attachments", sha256(" ".join(attached).encode()).digest()))
+        claims.add(("attachments", sha256(repr(attached).encode()).digest()))
     return frozenset(claims)
 
 
