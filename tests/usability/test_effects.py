@@ -608,6 +608,21 @@ def test_help_kind_is_compared_with_unhelped_moments_of_the_same_landmark_mix(ro
     assert [one.episodes for one in found.unhelped] == [21]
 
 
+def test_help_that_two_teachers_recorded_on_one_card_is_pooled_once(room, alice, admin_user, noon):
+    for number in range(5):
+        alert = alert_of(episode(room, "p0", noon - number * MINUTE))
+        for who, after_s in ((alice, 0), (admin_user, 20)):
+            services.record_intervention(
+                alert.pk, who=who, kind="hinted", now=noon + dt.timedelta(seconds=after_s)
+            )
+    effect = {"before": Share(0, 20).as_json(), "after": Share(20, 20).as_json()}
+    assert Intervention.objects.update(effect=effect) == 10
+
+    (kind,) = selectors.trends(room.pk, who=alice, since=noon - MINUTE, until=noon + MINUTE).help_kinds
+
+    assert (kind.effect.before_n, kind.effect.after_n) == (100, 100)
+
+
 def test_moments_without_answers_on_one_side_are_left_out(room, alice, noon):
     helped = []
     for number, pupil in enumerate(["p0"] * 6 + ["p2"]):

@@ -17,6 +17,7 @@ from usability.detection.kinds import Severity
 from usability.effect_measures import RIGHT_ANSWERS, WINDOW, BeforeAfter, measure_of
 from usability.effects import (
     average_of,
+    began_at,
     comparison_of_visits,
     counts_of,
     match_controls,
@@ -328,12 +329,17 @@ def _effects_by_kind(
 ) -> tuple[tuple[HelpKind, ...], tuple[Unhelped, ...]]:
     """Return the effect of each kind of help against its matched unhelped moments.
 
-    Only visits with data both before and after count. The second value pools the matched moments of each measure.
+    Only visits with data both before and after count. Of those that share their answers, as when two teachers
+    record the same help on one card, only the first does: `rows` of a kind must be in order of time. The second
+    value pools the matched moments of each measure.
     """
     groups: dict[tuple[str, str], list[Intervention]] = {}
+    counted_at: dict[tuple[str, Any], dt.datetime] = {}
     for row in rows:
-        own = _counts(row)
-        if own.before.n and own.after.n:
+        own, began = _counts(row), began_at(row)
+        earlier = counted_at.get((row.kind, row.alert_id))
+        if own.before.n and own.after.n and (earlier is None or began - earlier >= WINDOW):
+            counted_at[row.kind, row.alert_id] = began
             groups.setdefault((row.kind, _measure(row)), []).append(row)
     kinds: list[HelpKind] = []
     controls: dict[str, dict[UnhelpedMoment, BeforeAfter]] = {}
