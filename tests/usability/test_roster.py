@@ -1772,9 +1772,7 @@ def test_delta_with_future_dates_reports_when_a_bulk_import_is_needed(run: Any, 
     )
     assert run(delta)["bulk_needed_on"] == "2099-02-01"
     call_command("import_roster", str(written(delta)), stdout=out)
-    assert (
-        "ends on 2099-02-01. Future dates are not stored: import a bulk file on that day." in out.getvalue()
-    )
+    assert "ends on 2099-02-01. Import a bulk file on that day" in out.getvalue()
 
 
 def test_enrollment_begins_on_its_date_in_the_schools_time_zone(run: Any, written: Any) -> None:
@@ -1827,16 +1825,52 @@ def test_future_term_does_not_delay_an_enrollment_that_may_have_begun(
     assert ("c3", "S-001") in places()
 
 
+DELTA_TERMS = "sourcedId,status,dateLastModified,startDate,endDate\n"
+DELTA_CLASSES_WITH_TERMS = "sourcedId,status,dateLastModified,title,schoolSourcedId,termSourcedIds\n"
+
+
 def test_delta_with_a_future_term_reports_when_a_bulk_import_is_needed(run: Any) -> None:
     run(zipped(BULK))
-    changed = "sourcedId,status,dateLastModified"
     delta = {
-        "academicSessions": f"{changed},startDate,endDate\ny2,active,{NOW},2099-09-01,2100-07-01\n",
-        "classes": f"{changed},title,schoolSourcedId,termSourcedIds\nc3,active,{NOW},8B Maths,o1,y2\n",
+        "academicSessions": f"{DELTA_TERMS}y2,active,{NOW},2099-09-01,2100-07-01\n",
+        "classes": f"{DELTA_CLASSES_WITH_TERMS}c3,active,{NOW},8B Maths,o1,y2\n",
         "enrollments": f"{DELTA_ENROLLMENTS}e6,active,{NOW},c3,u1,student\n",
     }
 
     assert run(zipped(delta, "delta"))["bulk_needed_on"] == "2099-09-01"
+
+
+@pytest.mark.parametrize("lists_class", [False, True])
+def test_later_delta_does_not_place_a_pupil_in_next_years_class_yet(run: Any, *, lists_class: bool) -> None:
+    run(zipped(with_next_years_class()))
+    delta = {"enrollments": f"{DELTA_ENROLLMENTS}e7,active,{NOW},c3,u2,student\n"}
+    if lists_class:
+        delta["classes"] = f"{DELTA_CLASSES_WITH_TERMS}c3,active,{NOW},8B Algebra,o1,y2\n"
+
+    assert run(zipped(delta, "delta"))["bulk_needed_on"] == "2099-09-01"
+    assert ("c3", "x12") not in places()
+
+
+def test_delta_can_bring_the_start_of_a_class_forward(run: Any) -> None:
+    run(zipped(with_next_years_class()))
+    delta = {
+        "academicSessions": f"{DELTA_TERMS}y2,active,{NOW},2020-09-01,2100-07-01\n",
+        "classes": f"{DELTA_CLASSES_WITH_TERMS}c3,active,{NOW},8B Maths,o1,y2\n",
+    }
+
+    assert run(zipped(delta, "delta"))["bulk_needed_on"] == "2100-07-01"
+    run(zipped({"enrollments": f"{DELTA_ENROLLMENTS}e7,active,{NOW},c3,u2,student\n"}, "delta"))
+
+    assert ("c3", "x12") in places()
+
+
+def test_delta_reports_a_term_that_it_cannot_apply(run: Any) -> None:
+    run(zipped(BULK))
+
+    told = run(zipped({"academicSessions": f"{DELTA_TERMS}y1,active,{NOW},2020-09-01,2021-07-01\n"}, "delta"))
+
+    (row,) = told["skipped"]
+    assert (row["sourced_id"], "import a bulk file" in row["reason"]) == ("y1", True)
 
 
 def test_class_with_a_term_that_a_bulk_file_lacks_is_imported_and_reported(run: Any) -> None:

@@ -54,6 +54,11 @@ class Classroom(Stamped):
         unique=True,
         help_text="The class's sourcedId in OneRoster (classes.csv). Empty if no roster has listed it.",
     )
+    starts_on = models.DateField(
+        null=True,
+        editable=False,
+        help_text="The first day of the class's first term, if a roster has given it.",
+    )
     app_names = models.JSONField(
         default=list,
         blank=True,

@@ -83,7 +83,12 @@ def _write_classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) ->
     def room(row: Any, **more: Any) -> Classroom:
         school = school_keys[row.school]
         return Classroom(
-            sourced_id=row.sourced_id, name=row.name, subject=row.subject, school_id=school, **more
+            sourced_id=row.sourced_id,
+            name=row.name,
+            subject=row.subject,
+            starts_on=row.starts_on,
+            school_id=school,
+            **more,
         )
 
     _create(Classroom, (room(row) for row in plan.classes.added))
@@ -96,7 +101,7 @@ def _write_classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) ->
     list(Classroom.objects.select_for_update(no_key=True).filter(pk__any=touched).order_by("pk"))
     changed = [room(change.row, pk=change.key, updated_at=now) for change in plan.classes.changed]
     # `is_archived` is False on these new instances, so a class that returns to the roster is unarchived.
-    _update(Classroom, changed, ["name", "subject", "school", "is_archived"])
+    _update(Classroom, changed, ["name", "subject", "starts_on", "school", "is_archived"])
     Classroom.objects.filter(pk__any=ended).update(is_archived=True, updated_at=now)
 
 

@@ -25,6 +25,7 @@ class ClassRow:
     school: str
     name: str
     subject: str
+    starts_on: dt.date | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +120,7 @@ class Plan:
     """Everything that importing a roster would do.
 
     `freed` holds the primary keys of enrollments whose sourcedId must be cleared because another enrollment
-    takes it. `bulk_needed_on` is the next day on which an enrollment in a delta begins or ends. Later deltas
+    takes it. `bulk_needed_on` is the next day on which an enrollment or class in a delta begins or ends. Later deltas
     will not repeat that row, so a bulk import is needed on that day.
     """
 

@@ -81,7 +81,7 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
         lines.append("New accounts have no password: select them under Users in the admin, and Invite.")
     if day := plan.bulk_needed_on:
         lines.append(
-            f"An enrolment starts or ends on {day}. Future dates are not stored: import a bulk file on that day."
+            f"An enrolment or a class starts or ends on {day}. Import a bulk file on that day to apply this."
         )
     if plan.is_empty:
         return [*lines, "Nothing to change."]

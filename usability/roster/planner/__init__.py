@@ -21,7 +21,7 @@ import datetime as dt
 
 from usability.roster.parse import RosterFile
 from usability.roster.plan import IgnoredRow, Plan
-from usability.roster.planner.classes import plan_classes, plan_schools
+from usability.roster.planner.classes import future_class_ends, plan_classes, plan_schools
 from usability.roster.planner.draft import PUPIL_ROLES, TEACHER_ROLES, Draft, Pseudonym
 from usability.roster.planner.enrollments import current_enrollments, future_dates
 from usability.roster.planner.places import plan_places
@@ -45,6 +45,7 @@ def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -
     student_ids = plan_pupils(draft, {row.user for row in pupils})
     plan_places(draft, pupils, student_ids)
     plan_teachers(draft, [row for row in enrolled if row.role in TEACHER_ROLES])
-    if draft.roster.enrollments.mode == "delta":
-        draft.plan.bulk_needed_on = min(future_dates(draft), default=None)
+    days = list(future_dates(draft)) if roster.enrollments.mode == "delta" else []
+    days += future_class_ends(draft) if roster.classes.mode == "delta" else []
+    draft.plan.bulk_needed_on = min(days, default=None)
     return draft.plan

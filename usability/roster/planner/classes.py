@@ -1,5 +1,8 @@
 """Planning the schools and their classes."""
 
+import datetime as dt
+from collections.abc import Iterator
+
 from usability.roster.parse import Class, Issue, RosterError
 from usability.roster.plan import ClassRow, Ending, SchoolRow
 from usability.roster.planner.draft import TAKEN, Draft, is_past, record_comparison
@@ -47,6 +50,28 @@ def plan_classes(draft: Draft) -> None:
     for key, stored in draft.classes.items():
         if key not in table.rows and stored.school.sourced_id in fully_listed:
             _end_class(draft, key, "the class is not in the roster any more")
+    _report_unused_terms(draft)
+
+
+def future_class_ends(draft: Draft) -> Iterator[dt.date]:
+    """Yield the day on which each active class in the file ends, if the file has the ends of all its terms."""
+    for row in draft.roster.classes.rows.values():
+        terms = [draft.roster.sessions.rows.get(term) for term in row.terms]
+        ends = [term.end_date for term in terms if term and term.end_date and not term.is_deleted]
+        is_known = all(term and (term.end_date or term.is_deleted) for term in terms)
+        if row.sourced_id in draft.live_classes and ends and is_known:
+            yield max(ends)
+
+
+def _report_unused_terms(draft: Draft) -> None:
+    """Report a delta's terms that no class in it has. Which stored classes have them is not known."""
+    if draft.roster.sessions.mode != "delta":
+        return
+    used = {term for row in draft.roster.classes.rows.values() for term in row.terms}
+    for term in draft.roster.sessions.rows.values():
+        if term.sourced_id not in used:
+            why = "the file has no class of this term; import a bulk file to apply its dates"
+            draft.skip("academicSessions.csv", term, why, "class")
 
 
 def _staying_archived(draft: Draft) -> set[str]:
@@ -78,7 +103,7 @@ def _plan_class(draft: Draft, row: Class) -> None:
     stored = draft.classes.get(row.sourced_id)
     course = draft.roster.courses.rows.get(row.course)
     subject = row.subject or (course.subject if course else "") or (stored.subject if stored else "")
-    wanted = ClassRow(row.sourced_id, row.school, row.title, subject)
+    wanted = ClassRow(row.sourced_id, row.school, row.title, subject, draft.start_of(row.sourced_id))
     draft.live_classes.add(row.sourced_id)
     if stored is None:
         draft.plan.classes.added.append(wanted)
@@ -90,6 +115,7 @@ def _plan_class(draft: Draft, row: Class) -> None:
         "school": stored.school.sourced_id != row.school,
         "name": stored.name != row.title,
         "subject": stored.subject != subject,
+        "starts_on": stored.starts_on != wanted.starts_on,
         "is_archived": stored.is_archived,
     }
     record_comparison(draft.plan.classes, stored.pk, wanted, differs)

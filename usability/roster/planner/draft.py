@@ -66,15 +66,28 @@ class Draft:
         self.plan.skipped.append(IgnoredRow(file, row.line, row.sourced_id, reason, concern))
 
     def begin_of(self, row: Enrolled) -> dt.date | None:
-        """Return the enrollment's first day, or None if the file does not say.
+        """Return the enrollment's first day, or None if that is unknown.
 
         A student's defaults to the start of the class's first term. Next term's class would otherwise be
         the student's newest, and get this term's alerts. Its teacher may have it early.
         """
-        listed = self.roster.classes.rows.get(row.classroom)
-        if row.begin_date or row.role not in PUPIL_ROLES or listed is None:
+        if row.begin_date or row.role not in PUPIL_ROLES:
             return row.begin_date
-        terms = map(self.roster.sessions.rows.get, listed.terms)
+        return self.start_of(row.classroom)
+
+    def start_of(self, classroom: str) -> dt.date | None:
+        """Return the first day of the class's first term, or None if that is unknown.
+
+        The stored day applies unless the file lists the class, and either its terms or all terms.
+        """
+        listed, stored, sessions = (
+            self.roster.classes.rows.get(classroom),
+            self.classes.get(classroom),
+            self.roster.sessions,
+        )
+        if listed is None or (sessions.mode != "bulk" and not sessions.rows.keys() >= set(listed.terms)):
+            return stored.starts_on if stored else None
+        terms = map(sessions.rows.get, listed.terms)
         starts = [term.start_date for term in terms if term and term.start_date]
         return min(starts, default=None) if len(starts) == len(listed.terms) else None
 
