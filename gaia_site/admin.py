@@ -4,7 +4,7 @@ from typing import Any, ClassVar
 
 from django import forms
 from django.apps import apps
-from django.contrib import admin, messages
+from django.contrib import admin
 from django.contrib.auth.models import User
 from django.db import transaction
 from django.db.models import QuerySet
@@ -149,7 +149,5 @@ class ApiKeyAdmin(RowPage):
             with transaction.atomic():
                 revoke_key(key)
                 self.log_change(request, key, "Revoked.")
-        self.message_user(
-            request, f"{len(alive)} key{'s' if len(alive) != 1 else ''} revoked.", messages.SUCCESS
-        )
+        self.report_counts(request, "revoked", changed=len(alive), already=len(keys) - len(alive))
         return None

@@ -73,7 +73,11 @@ class LessonAdmin(Window):
     @admin.action(description="Archive", permissions=["act"])
     def archive(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
         self.perform(
-            request, lessons, lambda row, by: services.archive_lesson(row.pk, by=by), done="archived"
+            request,
+            lessons,
+            lambda row, by: services.archive_lesson(row.pk, by=by),
+            done="archived",
+            was_already=lambda row, _: row.status == "archived",
         )
 
     @admin.action(description="Reopen", permissions=["act"])
@@ -83,6 +87,7 @@ class LessonAdmin(Window):
             lessons,
             lambda row, by: services.archive_lesson(row.pk, by=by, archived=False),
             done="reopened",
+            was_already=lambda row, _: row.status != "archived",
         )
 
 

@@ -292,6 +292,7 @@ class SessionAdmin(Window):
                 [row.session_name for row in part], to, by=by
             ),
             done=done,
+            was_already=lambda _, grant: grant.how == "unchanged",
         )
 
     @admin.action(description="Mark as failed: requeue its tasks", permissions=["act"])
@@ -314,7 +315,13 @@ class SessionAdmin(Window):
             granted="lease_token",
             news=lambda _: "it registered again",
         )
-        self.perform_in_batches(request, sessions, fail, done="marked as failed")
+        self.perform_in_batches(
+            request,
+            sessions,
+            fail,
+            done="marked as failed",
+            was_already=lambda row, _: row.status == "failed",
+        )
         return None
 
 

@@ -317,6 +317,7 @@ class TaskAdmin(Window):
             tasks,
             lambda part, by: services.cancel_many([task.pk for task in part], by=by, reason=reason),
             done="cancelled",
+            was_already=lambda _, change: change.known,
         )
         return None
 

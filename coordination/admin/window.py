@@ -37,6 +37,8 @@ BATCH_MAX = 200
 """The most commands in one request to the node. Agents' requests wait while they are applied."""
 
 type BatchAction = Callable[[list[Any], Caller], Sequence[object]]
+type WasAlready = Callable[[Any, Any], bool]
+"""Tells from a row, as read before an action, and from the action's result whether there was nothing to change."""
 
 BADGES = {
     "idle": ("badge-calm", "check"),
@@ -153,13 +155,22 @@ class Window(window.Window):
         return super().changeform_view(request, object_id, form_url, seen | (extra_context or {}))
 
     def perform(
-        self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any, Caller], object], *, done: str
+        self,
+        request: HttpRequest,
+        rows: Sequence[Model],
+        verb: Callable[[Any, Caller], object],
+        *,
+        done: str,
+        was_already: WasAlready | None = None,
     ) -> None:
         """Call `verb(row, caller)` for each row, and report the results as admin messages.
 
-        `done` is the past participle for the success message, such as "paused".
+        `done` is the past participle for the success message, such as "paused". Pass `was_already` if the log
+        accepts a repetition of the action.
         """
-        self.perform_in_batches(request, rows, lambda part, by: [verb(part[0], by)], done=done, size=1)
+        self.perform_in_batches(
+            request, rows, lambda part, by: [verb(part[0], by)], done=done, was_already=was_already, size=1
+        )
 
     def perform_in_batches(
         self,
@@ -168,6 +179,7 @@ class Window(window.Window):
         verb: BatchAction,
         *,
         done: str,
+        was_already: WasAlready | None = None,
         size: int = BATCH_MAX,
     ) -> None:
         """Work like `perform`, but pass `verb` up to `size` rows at a time.
@@ -175,7 +187,7 @@ class Window(window.Window):
         `verb` returns a result or a CoordinationError for each row. This stops as soon as the log is
         unavailable, because every remaining batch would wait for its own timeout.
         """
-        by, changed, refusals = caller_in_admin(request.user), 0, []
+        by, changed, already, refusals = caller_in_admin(request.user), 0, 0, []
         for part in map(list, batched(rows, size, strict=False)):
             try:
                 answers = verb(part, by)
@@ -196,6 +208,8 @@ class Window(window.Window):
                     refusals.append(
                         f"The {self.opts.verbose_name} {row} was not {done}: {why.removesuffix('.')}."
                     )
+                elif was_already and was_already(row, answer):
+                    already += 1
                 else:
                     changed += 1
         for refusal in refusals[:REFUSALS_SHOWN]:
@@ -205,8 +219,7 @@ class Window(window.Window):
         if changed:
             with suppress(NotAvailable):  # the action succeeded even if the projection lags
                 selectors.wait_until_projected(selectors.latest_revision(), selectors.WRITE_SHOWN_S)
-            name = self.opts.verbose_name if changed == 1 else self.opts.verbose_name_plural
-            messages.success(request, f"{changed} {name} {'was' if changed == 1 else 'were'} {done}.")
+        self.report_counts(request, done, changed=changed, already=already)
 
     def ask(
         self, request: HttpRequest, rows: QuerySet[Any], *, action: str, title: str, warning: str, verb: str

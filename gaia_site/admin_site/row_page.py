@@ -64,6 +64,21 @@ class RowPage(admin.ModelAdmin):
         """Render an action's confirmation page, whose form posts `rows` back."""
         return self.page(request, template, title, rows=rows, checkbox_name=ACTION_CHECKBOX_NAME, **more)
 
+    def report_counts(self, request: HttpRequest, done: str, *, changed: int, already: int) -> None:
+        """Say how many rows an action changed, and how many were already in the state that it leads to.
+
+        `done` is the action's past participle, such as "paused".
+        """
+        for count, level, words in (
+            (changed, messages.SUCCESS, done),
+            (already, messages.INFO, "already in that state"),
+        ):
+            if count:
+                rows = (
+                    f"{self.opts.verbose_name} was" if count == 1 else f"{self.opts.verbose_name_plural} were"
+                )
+                self.message_user(request, f"{count} {rows} {words}.", level)
+
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:

@@ -804,6 +804,18 @@ def test_revoke_action_in_the_key_list_revokes_the_key(client, operator, secret_
         principal_of(secret)
 
 
+def test_revoking_a_revoked_key_reports_no_success(client, operator, secret_of):
+    secret_of("agent")
+    wish = {"action": "revoke", "_selected_action": ApiKey.objects.get().pk}
+
+    pages = [client.post(reverse("admin:gaia_site_apikey_changelist"), wish, follow=True) for _ in range(2)]
+
+    assert [[str(message) for message in one.context["messages"]] for one in pages] == [
+        ["1 API key was revoked."],
+        ["1 API key was already in that state."],
+    ]
+
+
 def test_key_page_asks_for_confirmation_then_shows_the_key_as_revoked(client, operator, secret_of):
     secret = secret_of("agent")
     key = ApiKey.objects.get()

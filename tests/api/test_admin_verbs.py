@@ -269,6 +269,34 @@ def test_bulk_actions_on_sessions_and_locks_each_make_one_submission(site, opera
     assert posts == [3, 3, 2]
 
 
+@pytest.mark.parametrize(
+    ("model", "actions"),
+    [
+        ("claudesession", ["pause", "resume", "drain", "mark_failed"]),
+        ("distributedtask", ["cancel"]),
+        ("lesson", ["archive", "open_again"]),
+    ],
+)
+def test_repeated_action_counts_the_rows_that_were_already_so_apart(site, operator, name, model, actions):
+    create = {
+        "claudesession": site.session,
+        "distributedtask": site.task,
+        "lesson": lambda title: site.agent("POST", "lessons", {"title": title}).json(),
+    }[model]
+    first, second = (create(name("row"))["id"] for _ in range(2))
+    projected(site)
+
+    def messages_of(action, *keys):
+        page = act(operator, model, action, *keys, confirmed="1", reason="stuck")
+        projected(site)
+        return re.findall(r'<li class="(\w+)">(\d+) \w+ (?:was|were) (already)?', page)
+
+    for action in actions:
+        assert messages_of(action, first) == [("success", "1", "")]
+        assert messages_of(action, first, second) == [("success", "1", ""), ("info", "1", "already")]
+        assert messages_of(action, first, second) == [("info", "2", "already")]
+
+
 def test_refused_action_shows_a_warning(site, operator, name):
     made = site.task(name("t"))
     projected(site)

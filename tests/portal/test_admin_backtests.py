@@ -487,6 +487,18 @@ def test_version_page_offers_the_state_changes_valid_for_each_state(operator, cl
         assert [verb.action for verb in page.context["verbs"]] == offered
 
 
+@pytest.mark.parametrize("action", ["put_in_shadow", "make_active", "retire"])
+def test_repeated_state_change_is_neither_a_success_nor_in_the_history(operator, classroom, action):
+    row = DetectorProfile.objects.create(classroom=classroom, state="draft")
+    address = reverse("admin:usability_detectorprofile_change", args=[row.pk])
+
+    pages = [operator.post(address, {"action": action, "select_across": "1"}, follow=True) for _ in range(2)]
+
+    assert [[one.level_tag for one in page.context["messages"]] for page in pages] == [["success"], ["info"]]
+    history = operator.get(reverse("admin:usability_detectorprofile_history", args=[row.pk]))
+    assert history.text.count("State: ") == 1
+
+
 def test_newest_of_several_versions_that_are_made_active_together_stays_active(operator, classroom, alice):
     drafts = [
         save_version(who=alice, classroom=classroom, state="draft", changes={"alert_burst": n})

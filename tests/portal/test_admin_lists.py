@@ -369,6 +369,47 @@ def test_event_can_be_acknowledged_and_resolved_on_its_page(lasted_s, words, ope
     assert f">{words}<" in page.text
 
 
+def levels_after(client: Client, action: str, *rows) -> list[tuple[str, int]]:
+    """Run an action on `rows`, and return the level of each message with the number that it starts with."""
+    address = reverse(admin_urlname(rows[0]._meta, "changelist"))
+    page = client.post(address, {"action": action, "_selected_action": [row.pk for row in rows]}, follow=True)
+    return [(message.level_tag, int(str(message).split()[0])) for message in page.context["messages"]]
+
+
+def event_of(student_id: str) -> FrustrationEvent:
+    return services.record_event(
+        student_id=student_id,
+        app_name="fractions-lab",
+        event_type="accuracy",
+        severity="high",
+        details={},
+        detected_at=timezone.now(),
+    )
+
+
+@pytest.mark.parametrize("action", ["acknowledge", "resolve"])
+def test_repeated_action_on_events_counts_those_that_were_already_so_apart(action, operator, classroom):
+    first, second = event_of("s-0"), event_of("s-1")
+
+    assert levels_after(operator, action, first) == [("success", 1)]
+    assert levels_after(operator, action, first, second) == [("success", 1), ("info", 1)]
+    assert levels_after(operator, action, first, second) == [("info", 2)]
+
+
+def test_resolving_an_event_that_detection_has_ended_records_nothing(operator, classroom):
+    event, now = event_of("s-0"), timezone.now()
+    FrustrationEvent.objects.update(ended_at=now, resolved_at=now)
+
+    assert levels_after(operator, "resolve", event) == [("info", 1)]
+    assert FrustrationEvent.objects.get().acknowledged_by is None
+
+
+@pytest.mark.parametrize("action", ["resolve", "dismiss"])
+def test_closing_a_closed_alert_again_reports_no_success(action, operator, alert):
+    assert levels_after(operator, action, alert) == [("success", 1)]
+    assert levels_after(operator, action, alert) == [("info", 1)]
+
+
 def test_action_applies_to_a_selected_alert_that_has_left_the_list_filter(operator, classroom, alice):
     add_rows(classroom, alice, 0)
     alert = classroom.alerts.get()

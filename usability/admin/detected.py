@@ -12,6 +12,7 @@ from django.utils.dateparse import parse_datetime
 from django.utils.html import format_html
 from django.utils.timesince import timesince
 
+from gaia_site.admin_site.row_page import RowPage
 from gaia_site.admin_site.window import StepFilter, as_text
 from gaia_site.keys import principal_in_admin, principal_of_user
 from usability import services
@@ -19,7 +20,7 @@ from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.large_tables import LargeTableAdmin
 from usability.detection.kinds import SignalFamily
 from usability.errors import UsabilityError
-from usability.kinds import OPEN_ALERT_STATES
+from usability.kinds import OPEN_ALERT_STATES, AlertState
 from usability.models import (
     ClassroomMetricsSnapshot,
     FrustrationEvent,
@@ -55,17 +56,24 @@ class StateFilter(admin.ChoicesFieldListFilter):
         return rows.open() if set(self.lookup_val or ()) & set(OPEN_ALERT_STATES) else rows
 
 
-def apply_to_rows(request: HttpRequest, rows: QuerySet, service: Callable[..., Any], done: str) -> None:
-    """Call `service` for each row. Report how many succeeded, and the reason for each refusal."""
-    succeeded = 0
-    for row in rows:
+def apply_to_rows(
+    page: RowPage,
+    request: HttpRequest,
+    rows: QuerySet,
+    service: Callable[..., Any],
+    done: str,
+    *,
+    is_done: Callable[[Any], bool],
+) -> None:
+    """Call `service` for each row unless it `is_done`. Report the counts, and the reason for each refusal."""
+    changed, wanted = 0, [row for row in rows if not is_done(row)]
+    for row in wanted:
         try:
             service(row.pk, who=principal_in_admin(request.user))
-            succeeded += 1
+            changed += 1
         except UsabilityError as refusal:
             messages.warning(request, f"{row}: {refusal.detail}")
-    if succeeded:
-        messages.success(request, f"{succeeded} {done}.")
+    page.report_counts(request, done, changed=changed, already=len(rows) - len(wanted))
 
 
 def numbers_in_words(details: dict[str, Any]) -> str:
@@ -177,11 +185,25 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.action(description="Acknowledge", permissions=["act"])
     def acknowledge(self, request: HttpRequest, queryset: QuerySet) -> None:
-        apply_to_rows(request, queryset, services.acknowledge_event, "acknowledged")
+        apply_to_rows(
+            self,
+            request,
+            queryset,
+            services.acknowledge_event,
+            "acknowledged",
+            is_done=lambda event: event.acknowledged_at is not None,
+        )
 
     @admin.action(description="Resolve", permissions=["act"])
     def resolve(self, request: HttpRequest, queryset: QuerySet) -> None:
-        apply_to_rows(request, queryset, services.resolve_event, "resolved")
+        apply_to_rows(
+            self,
+            request,
+            queryset,
+            services.resolve_event,
+            "resolved",
+            is_done=lambda event: event.resolved_at is not None,
+        )
 
 
 class InterventionInline(admin.TabularInline):
@@ -295,11 +317,25 @@ class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.action(description="Resolve", permissions=["act"])
     def resolve(self, request: HttpRequest, queryset: QuerySet) -> None:
-        apply_to_rows(request, queryset, services.resolve_alert, "resolved")
+        apply_to_rows(
+            self,
+            request,
+            queryset,
+            services.resolve_alert,
+            "resolved",
+            is_done=lambda alert: alert.state == AlertState.RESOLVED,
+        )
 
     @admin.action(description="Dismiss as not a problem", permissions=["act"])
     def dismiss(self, request: HttpRequest, queryset: QuerySet) -> None:
-        apply_to_rows(request, queryset, services.dismiss_alert, "dismissed")
+        apply_to_rows(
+            self,
+            request,
+            queryset,
+            services.dismiss_alert,
+            "dismissed",
+            is_done=lambda alert: alert.state == AlertState.DISMISSED,
+        )
 
 
 @admin.register(Intervention)

@@ -303,6 +303,10 @@ class DetectorProfileAdmin(Window):
             try:
                 with transaction.atomic():
                     newer = made_active_since(row.created_at, row.classroom, row.app_name)
+                    row.refresh_from_db()  # Moving an earlier row may have retired this one.
+                    if row.state == state:
+                        messages.info(request, f"{row} was already {row.get_state_display()}.")
+                        continue
                     moved = set_state(row.pk, state, who=principal_in_admin(request.user))
                     self.log_change(request, moved, f"State: {moved.get_state_display()}.")
             except UsabilityError as refusal:
