@@ -131,7 +131,12 @@ class ApiKeyAdmin(RowPage):
     def response_add(self, request: HttpRequest, obj: ApiKey, post_url_continue: Any = None) -> HttpResponse:
         """Render the only page that shows the secret, which never goes into a message, cookie or log."""
         answer = self.page(
-            request, "admin/gaia_site/key.html", "New API key", key=obj, secret=request.issued_secret
+            request,
+            "admin/gaia_site/key.html",
+            "New API key",
+            key=obj,
+            secret=request.issued_secret,
+            next_address=self.list_or_index_address(request),
         )
         answer.headers["Cache-Control"] = "no-store"
         return answer

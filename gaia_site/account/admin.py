@@ -63,6 +63,10 @@ class PersonAdmin(RowPage, UserAdmin):
     list_display = (*UserAdmin.list_display, "second_factor_state")
     actions = ("invite", "remove_second_factor", "lock_out")
 
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        """Require the change permission too, as Django's form does. The index would otherwise link to a 403."""
+        return super().has_add_permission(request) and self.has_change_permission(request)
+
     def get_fieldsets(self, request: HttpRequest, obj: User | None = None) -> list[Any]:
         """Add the form's hidden `opened` field for users who may save."""
         (title, first), *others = super().get_fieldsets(request, obj)

@@ -53,6 +53,11 @@ class RowPage(admin.ModelAdmin):
         """Return links to the pages related to `row` that this user may open."""
         return []
 
+    def list_or_index_address(self, request: HttpRequest) -> str:
+        """Return the address of the list, or of the admin's index for a user who may not view the list."""
+        may_view = self.has_view_or_change_permission(request)
+        return reverse(admin_urlname(self.opts, "changelist") if may_view else "admin:index")
+
     def page(self, request: HttpRequest, template: str, title: str, **more: object) -> HttpResponse:
         """Render a custom page within the admin's layout."""
         context = {**self.admin_site.each_context(request), "opts": self.opts, "title": title, **more}

@@ -1,4 +1,7 @@
-"""An admin site that validates input before any admin view sees it, including Django's and django-axes'."""
+"""An admin site that validates input before any admin view sees it, including Django's and django-axes'.
+
+The site also removes links to rows that the user may not open.
+"""
 
 import functools
 import re
@@ -8,11 +11,15 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import SOURCE_MODEL_VAR
+from django.contrib.admin.templatetags.admin_urls import admin_urlname
 from django.core.exceptions import BadRequest, ValidationError
 from django.db.models import Field
 from django.http import HttpRequest, QueryDict
+from django.template.response import TemplateResponse
+from django.urls import reverse
 
 _DATE_PART = re.compile(r"__(?:iso_)?(year|month|day)(?:__(?:exact|[gl]te?))?$")
+_ROW_LINK = re.compile(r'<a href="(?P<address>/[^"]*/change/)"[^>]*>(?P<words>[^<]*)</a>')
 
 # The sections into which the index divides a long app, by model. Any other model stays under its app's name.
 SECTIONS = {
@@ -97,6 +104,25 @@ class AdminSite(admin.AdminSite):
                 _check_dates(request.GET)
                 if SOURCE_MODEL_VAR in request.POST:
                     request.POST = _without_source_model(request.POST)
-            return view(request, *args, **kwargs)
+            answer = view(request, *args, **kwargs)
+            if isinstance(answer, TemplateResponse):
+                answer.add_post_render_callback(functools.partial(self._unlink_forbidden_rows, request))
+            return answer
 
         return super().admin_view(checked, cacheable)
+
+    def _unlink_forbidden_rows(self, request: HttpRequest, page: TemplateResponse) -> None:
+        """Replace each link to a row that the user may not open with the link's text.
+
+        This edits the rendered page, because Django links every read-only foreign key and has no hook for that.
+        """
+        forbidden = tuple(
+            reverse(admin_urlname(model_admin.opts, "changelist"))
+            for model_admin in self._registry.values()
+            if not model_admin.has_view_or_change_permission(request)
+        )
+        if forbidden:
+            page.content = _ROW_LINK.sub(
+                lambda link: link["words"] if link["address"].startswith(forbidden) else link[0],
+                page.content.decode(),
+            )

@@ -178,9 +178,9 @@ class BackTestAdmin(Window):
         obj._state.adding = False
 
     def _redirect_with_error(self, request: HttpRequest, refusal: UsabilityError) -> HttpResponse:
-        """Return to the list and show the error."""
+        """Leave the form and show the error."""
         messages.error(request, refusal.detail)
-        return HttpResponseRedirect(reverse("admin:usability_backtest_changelist"))
+        return HttpResponseRedirect(self.list_or_index_address(request))
 
     def changeform_view(
         self,
