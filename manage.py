@@ -16,7 +16,22 @@ NO_DATABASE = (
     " one, and leave it running. Or set DATABASE_URL."
 )
 
+
+def check_command_line(arguments: list[str]) -> None:
+    """Exit with advice if the command could only end in a traceback."""
+    if arguments[:1] == ["generateschema"]:  # REST framework's own command cannot read our views' schemas.
+        sys.exit("GAIA does not support generateschema. Run `manage.py spectacular` for the OpenAPI schema.")
+    for number, argument in enumerate(arguments, start=1):
+        try:
+            argument.encode()
+        except UnicodeEncodeError:  # The message leaves the argument out, since it may be a key.
+            sys.exit(
+                f"Argument {number} is not valid UTF-8. Check the terminal's encoding, or rename the file."
+            )
+
+
 if __name__ == "__main__":
+    check_command_line(sys.argv[1:])
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
     if os.getpid() == 1:
         # A container's first process ignores signals that have no handler. Servers replace this one once they run.

@@ -3,8 +3,13 @@
 An empty option typically comes from an unset variable in a script.
 """
 
+import subprocess
+import sys
+
 import pytest
 from django.core.management import CommandError, get_commands, load_command_class
+
+from tests.cluster import ROOT
 
 
 @pytest.mark.parametrize(
@@ -52,3 +57,22 @@ def test_lists_in_help_text_keep_their_line_breaks() -> None:
     parser = load_command_class("coordination", "verify").create_parser("manage.py", "verify")
 
     assert "\nexit status:\n  0 " in parser.format_help()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        (["generateschema"], "manage.py spectacular"),
+        (["remove_second_factor", b"Ren\xe9"], "Argument 2 is not valid UTF-8"),
+    ],
+)
+def test_command_line_that_cannot_work_gets_advice_and_no_traceback(
+    arguments: list[str | bytes], advice: str
+) -> None:
+    done = subprocess.run(
+        [sys.executable, ROOT / "manage.py", *arguments], capture_output=True, text=True, check=False
+    )
+
+    assert done.returncode == 1
+    assert advice in done.stderr
+    assert "Traceback" not in done.stderr
