@@ -39,6 +39,28 @@ def test_toasts_of_a_double_tap_and_its_undo_are_about_the_same_card(as_alice, c
     assert [re.findall(r'data-about="(.*?)"', one.content.decode()) for one in toasts] == [["s-0"]] * 3
 
 
+@pytest.mark.parametrize(
+    ("verb", "sentence"),
+    [
+        ("snooze", "Snoozed for 10 min: the Whole class card"),
+        ("dismiss", "Noted as not a problem: the Whole class card"),
+        ("on-my-way", "You are on your way to the class"),
+        ("helped", "Noted: you helped the class"),
+    ],
+)
+def test_toast_of_a_class_card_names_the_class_only_for_a_visit(as_alice, classroom, verb, sentence):
+    alert = services.raise_alert(
+        classroom=classroom,
+        student_id=None,
+        app_name="fractions-lab",
+        alert_type="class_stuck",
+        severity="critical",
+        details={},
+    )
+
+    assert sentence in tap(as_alice, classroom, alert, verb).text
+
+
 def test_on_my_way_is_visible_to_co_teachers(as_alice, classroom, alert, bob, client):
     answer = tap(as_alice, classroom, alert, "on-my-way")
     client.force_login(bob)

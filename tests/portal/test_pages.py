@@ -400,6 +400,18 @@ def test_error_pages_tell_the_user_what_to_do(rf, answer_of, words):
     assert words in answer_of(rf.get("/")).content.decode()
 
 
+def test_my_classes_says_of_an_empty_class_that_it_has_no_pupils(as_alice, classroom):
+    filled = as_alice.get(reverse("portal:classes")).text
+    classroom.enrollments.all().delete()
+
+    empty = as_alice.get(reverse("portal:classes")).text
+
+    assert "3 pupils. Some may still need help." in filled
+    assert "No pupils yet." not in filled
+    assert "No pupils yet." in empty
+    assert "may still need help" not in empty
+
+
 def test_my_classes_lists_only_the_teachers_own_classes(as_alice, as_charlie, classroom):
     assert b"7B Maths" in as_alice.get("/").content
 
