@@ -33,8 +33,8 @@ CLOCK_REVISION_MIN = 10**15
 """The year 2001 in microseconds. Only a cluster that took its first revision from the clock gets this high."""
 OFFERED_WITHIN_MS = 10_000
 """A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
-STANDSTILL_MS_MIN = 2_000
-"""Deadlines are moved once the logical clock has lost this much against the wall clock. Less may be a late tick."""
+DRIFT_MS_MIN = 2_000
+"""Deadlines are moved once the logical and the wall clock have drifted this far apart. Less may be a late tick."""
 REASON_LOST = "the reason was lost during a gap in the projection"
 
 
@@ -91,12 +91,11 @@ def _write_in_parts(cursor: CursorWrapper, events: Sequence[Recorded], offset_ms
     changes = Changes()
     for recorded in events:
         event = recorded.event
-        lost_ms = _clock_offset_ms(recorded) - offset_ms
-        # A falling offset is otherwise ignored: among nodes whose clocks differ, it falls and recovers all the time.
-        has_offset_moved = lost_ms >= STANDSTILL_MS_MIN or type(event) is StampCorrected
+        drift_ms = _clock_offset_ms(recorded) - offset_ms
+        has_offset_moved = abs(drift_ms) >= DRIFT_MS_MIN
         if (
             has_offset_moved
-            or type(event) in (TermStarted, LessonDeleted)
+            or type(event) in (TermStarted, StampCorrected, LessonDeleted)
             or _may_change_owner(recorded, changes)
         ):
             _write(cursor, changes)
@@ -106,8 +105,8 @@ def _write_in_parts(cursor: CursorWrapper, events: Sequence[Recorded], offset_ms
         elif type(event) is StampCorrected:
             _cap_lock_acquired_at(cursor, event.stamp_ms)
         if has_offset_moved:
-            _move_deadlines(cursor, lost_ms)
-            offset_ms += lost_ms
+            _move_deadlines(cursor, drift_ms)
+            offset_ms += drift_ms
         fold(recorded, changes)
         if type(event) is LessonDeleted:
             _write(cursor, changes)
@@ -117,7 +116,10 @@ def _write_in_parts(cursor: CursorWrapper, events: Sequence[Recorded], offset_ms
 
 
 def _clock_offset_ms(at: Recorded | State) -> int:
-    """Return how far the wall clock is ahead of the logical clock. This grows while the logical one stands still."""
+    """Return how far the wall clock is ahead of the logical clock.
+
+    This grows while the logical clock stands still, and falls again after a node whose clock was fast.
+    """
     return at.stamp_ms - at.clock_ms
 
 

@@ -695,6 +695,21 @@ def test_short_stalls_move_the_deadlines_once_they_add_up():
     assert moved_s == [0, 3, 3, 6, 6]
 
 
+def test_fast_clock_that_was_never_corrected_does_not_hide_a_later_outage():
+    history = history_with_deadlines()
+    history.submit(TaskEnqueue(task_id=TASKS[5], spec=TaskSpec(task_type="t")), elapsed_ms=10_000)
+    history.tick(10_000)
+    history.submit(LockAcquire(lock_key="later", owner_id="x", ttl_ms=20_000))
+
+    history.stood_still_ms = 9_000
+    history.tick(0, term=9)
+    project(history.events, US)
+
+    assert {row.pk: row.expires_at.timestamp() for row in DistributedLock.objects.all()} == {
+        key: wall_ms(history.state, lock.expires_ms) / 1000 for key, lock in history.state.locks.items()
+    }
+
+
 def test_deadlines_return_when_a_fast_clock_is_corrected():
     history = history_with_deadlines()
     before = projected_deadlines(history)
