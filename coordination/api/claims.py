@@ -99,7 +99,11 @@ class ClaimedTaskSerializer(serializers.Serializer):
     )
     lesson_id = serializers.UUIDField(allow_null=True)
     timeout_s = serializers.FloatField(
-        allow_null=True, help_text="The time limit of this attempt, in seconds. Null for no limit."
+        allow_null=True,
+        help_text=(
+            "The time limit of this attempt, in seconds. A pushed task gets one heartbeat interval "
+            "more. Null for no limit."
+        ),
     )
     retry_count = serializers.IntegerField(help_text="The number of retries used so far.")
 
@@ -270,8 +274,8 @@ class Renew(CoordinationEndpoint):
         tag=TAG,
         summary="Renew a claim",
         about=(
-            "Extends the claim to the task's `claim_ttl_s` from now, but never beyond its "
-            "`timeout_s`, and optionally reports progress. A heartbeat renews only the claims that it "
+            "Extends the claim to the task's `claim_ttl_s` from now, but never beyond the "
+            "attempt's time limit, and optionally reports progress. A heartbeat renews only the claims that it "
             "reports progress for."
         ),
         request=RenewTaskSerializer,
