@@ -2238,7 +2238,7 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
 
 
 def _settle(session: Session, claims: dict[str, int]) -> None:
-    """Report on the tasks at the end of a turn. Raises AgentError with the reports that were not recorded."""
+    """Report on the tasks at the end of a turn. Raises AgentError with the reports that were not accepted."""
     reports, failures = session.state_file.read().get("reports", {}), []
     # Reports that have failed before go last, because the hook has time for only one that gets no answer.
     for task_id in sorted(claims, key=lambda task_id: task_id in reports):
@@ -2247,7 +2247,7 @@ def _settle(session: Session, claims: dict[str, int]) -> None:
         except AgentError as error:
             if error.code in (STALE, MISSING):
                 failures.append(
-                    f"the work on task {task_id} was not recorded, as its claim had ended: {error}"
+                    f"task {task_id} was left as it is, because its claim had already ended: {error}"
                 )
             else:
                 failures.append(

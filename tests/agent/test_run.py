@@ -2545,7 +2545,7 @@ def test_stop_hook_tells_the_user_once_of_a_claim_that_had_ended(server, agent):
 
     first, second = (agent("hook", "Stop").stdout for _ in range(2))
 
-    assert "the work on task t1 was not recorded" in json.loads(first)["systemMessage"]
+    assert "task t1 was left as it is" in json.loads(first)["systemMessage"]
     assert (second, len(server.received("POST tasks/t1/complete"))) == ("", 1)
 
 
