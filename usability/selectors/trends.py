@@ -17,7 +17,6 @@ from usability.detection.kinds import Severity
 from usability.effect_measures import RIGHT_ANSWERS, WINDOW, BeforeAfter, measure_of
 from usability.effects import (
     average_of,
-    began_at,
     comparison_of_visits,
     counts_of,
     match_controls,
@@ -334,12 +333,11 @@ def _effects_by_kind(
     value pools the matched moments of each measure.
     """
     groups: dict[tuple[str, str], list[Intervention]] = {}
-    counted_at: dict[tuple[str, Any], dt.datetime] = {}
+    last_counted: dict[tuple[str, Any], Intervention] = {}
     for row in rows:
-        own, began = _counts(row), began_at(row)
-        earlier = counted_at.get((row.kind, row.alert_id))
-        if own.before.n and own.after.n and (earlier is None or began - earlier >= WINDOW):
-            counted_at[row.kind, row.alert_id] = began
+        own, earlier = _counts(row), last_counted.get((row.kind, row.alert_id))
+        if own.before.n and own.after.n and (earlier is None or row.at - earlier.at > WINDOW):
+            last_counted[row.kind, row.alert_id] = row
             groups.setdefault((row.kind, _measure(row)), []).append(row)
     kinds: list[HelpKind] = []
     controls: dict[str, dict[UnhelpedMoment, BeforeAfter]] = {}
