@@ -1851,6 +1851,30 @@ def test_later_delta_does_not_place_a_pupil_in_next_years_class_yet(run: Any, *,
     assert ("c3", "x12") not in places()
 
 
+@pytest.mark.parametrize(("terms", "listed_term"), [("y1", ""), ("y0,y2", "y0"), ("y2", "y2")])
+def test_stored_start_of_a_class_gives_way_to_earlier_terms(run: Any, terms: str, listed_term: str) -> None:
+    run(zipped(with_next_years_class()))
+    delta = {
+        "classes": f'{DELTA_CLASSES_WITH_TERMS}c3,active,{NOW},8B Maths,o1,"{terms}"\n',
+        "enrollments": f"{DELTA_ENROLLMENTS}e8,active,{NOW},c3,u2,student\n",
+    }
+    if listed_term:
+        delta["academicSessions"] = f"{DELTA_TERMS}{listed_term},active,{NOW},2020-09-01,2100-07-01\n"
+
+    run(zipped(delta, "delta"))
+
+    assert ("c3", "x12") in places()
+
+
+def test_bulk_file_without_terms_forgets_the_start_of_a_class(run: Any) -> None:
+    files = with_next_years_class()
+    run(zipped(files))
+
+    run(zipped({name: text for name, text in files.items() if name != "academicSessions"}))
+
+    assert ("c3", "S-001") in places()
+
+
 def test_delta_can_bring_the_start_of_a_class_forward(run: Any) -> None:
     run(zipped(with_next_years_class()))
     delta = {

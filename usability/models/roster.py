@@ -54,6 +54,12 @@ class Classroom(Stamped):
         unique=True,
         help_text="The class's sourcedId in OneRoster (classes.csv). Empty if no roster has listed it.",
     )
+    term_ids = models.TextField(
+        default="",
+        db_default="",
+        editable=False,
+        help_text="The sourcedIds of the class's terms, sorted and separated by commas.",
+    )
     starts_on = models.DateField(
         null=True,
         editable=False,

@@ -86,6 +86,7 @@ def _write_classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) ->
             sourced_id=row.sourced_id,
             name=row.name,
             subject=row.subject,
+            term_ids=row.term_ids,
             starts_on=row.starts_on,
             school_id=school,
             **more,
@@ -101,7 +102,7 @@ def _write_classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) ->
     list(Classroom.objects.select_for_update(no_key=True).filter(pk__any=touched).order_by("pk"))
     changed = [room(change.row, pk=change.key, updated_at=now) for change in plan.classes.changed]
     # `is_archived` is False on these new instances, so a class that returns to the roster is unarchived.
-    _update(Classroom, changed, ["name", "subject", "starts_on", "school", "is_archived"])
+    _update(Classroom, changed, ["name", "subject", "term_ids", "starts_on", "school", "is_archived"])
     Classroom.objects.filter(pk__any=ended).update(is_archived=True, updated_at=now)
 
 

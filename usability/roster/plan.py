@@ -25,6 +25,7 @@ class ClassRow:
     school: str
     name: str
     subject: str
+    term_ids: str = ""
     starts_on: dt.date | None = None
 
 

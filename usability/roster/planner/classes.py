@@ -64,7 +64,7 @@ def future_class_ends(draft: Draft) -> Iterator[dt.date]:
 
 
 def _report_unused_terms(draft: Draft) -> None:
-    """Report a delta's terms that no class in it has. Which stored classes have them is not known."""
+    """Report a delta's terms that no class in it has."""
     if draft.roster.sessions.mode != "delta":
         return
     used = {term for row in draft.roster.classes.rows.values() for term in row.terms}
@@ -103,7 +103,14 @@ def _plan_class(draft: Draft, row: Class) -> None:
     stored = draft.classes.get(row.sourced_id)
     course = draft.roster.courses.rows.get(row.course)
     subject = row.subject or (course.subject if course else "") or (stored.subject if stored else "")
-    wanted = ClassRow(row.sourced_id, row.school, row.title, subject, draft.start_of(row.sourced_id))
+    wanted = ClassRow(
+        row.sourced_id,
+        row.school,
+        row.title,
+        subject,
+        row.term_ids,
+        draft.start_of(row.sourced_id),
+    )
     draft.live_classes.add(row.sourced_id)
     if stored is None:
         draft.plan.classes.added.append(wanted)
@@ -115,7 +122,7 @@ def _plan_class(draft: Draft, row: Class) -> None:
         "school": stored.school.sourced_id != row.school,
         "name": stored.name != row.title,
         "subject": stored.subject != subject,
-        "starts_on": stored.starts_on != wanted.starts_on,
+        "terms": (stored.term_ids, stored.starts_on) != (wanted.term_ids, wanted.starts_on),
         "is_archived": stored.is_archived,
     }
     record_comparison(draft.plan.classes, stored.pk, wanted, differs)

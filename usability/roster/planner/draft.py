@@ -78,18 +78,18 @@ class Draft:
     def start_of(self, classroom: str) -> dt.date | None:
         """Return the first day of the class's first term, or None if that is unknown.
 
-        The stored day applies unless the file lists the class, and either its terms or all terms.
+        A delta need not repeat a class or its terms. The stored day then applies, unless the class has other terms now.
         """
-        listed, stored, sessions = (
-            self.roster.classes.rows.get(classroom),
-            self.classes.get(classroom),
-            self.roster.sessions,
-        )
-        if listed is None or (sessions.mode != "bulk" and not sessions.rows.keys() >= set(listed.terms)):
+        listed, stored = self.roster.classes.rows.get(classroom), self.classes.get(classroom)
+        if listed is None:
             return stored.starts_on if stored else None
-        terms = map(sessions.rows.get, listed.terms)
-        starts = [term.start_date for term in terms if term and term.start_date]
-        return min(starts, default=None) if len(starts) == len(listed.terms) else None
+        terms = [term for key in listed.terms if (term := self.roster.sessions.rows.get(key))]
+        starts = [term.start_date for term in terms]
+        if len(terms) < len(listed.terms):
+            if self.roster.classes.mode != "delta" or stored is None or stored.term_ids != listed.term_ids:
+                return None
+            starts.append(stored.starts_on)
+        return min(filter(None, starts), default=None) if all(starts) else None
 
     def roles(self) -> dict[tuple[str, str], str]:
         """Return the org of each (user, role) that is in effect today: a school, if it has one."""
