@@ -9,7 +9,7 @@
 (() => {
   "use strict";
 
-  const VERSION = "1.1.1";
+  const VERSION = "1.1.2";
   const EVERY_S = 2; // how often rows are sealed into a batch
   const BEHIND_S = 30; // the same, while earlier batches are still queued
   const BATCH_ROWS = 50;
@@ -478,6 +478,7 @@
     run.ending.signal.addEventListener("abort", answered);
   }
 
+  /** Report when the student leaves the page or returns. Return the function that checks for either. */
   function listenToAttention() {
     let isHere = null;
     let wasHere; // a frame is in front without the focus until the student first clicks in it
@@ -506,6 +507,7 @@
       fold();
       watched("blur", 1);
     });
+    return look;
   }
 
   function leave() {
@@ -514,7 +516,8 @@
     beacon();
   }
 
-  function tick() {
+  function tick(look) {
+    look(); // after Back from another site, Firefox gives the page the focus only once all its events have fired
     fold();
     // While batches are queued, let the next one fill up. Otherwise, when a school's network comes back, each student
     // would send hundreds of small batches.
@@ -555,14 +558,13 @@
       listenToMovement();
       listenToClicks();
     }
-    listenToAttention();
     listen(window, "pagehide", leave);
     listen(window, "online", hurry);
     // Another tab has delivered or replaced a rating that this one has a copy of. The copy could overwrite a later one.
     listen(window, "storage", (change) => {
       queue = queue.filter((one) => !one.rating || run.keyPrefix + one.id !== change.key);
     });
-    run.timer = setInterval(tick, 1000);
+    run.timer = setInterval(tick, 1000, listenToAttention());
     send();
   }
 

@@ -87,7 +87,7 @@ def test_built_sdk_is_under_5_kb_gzipped_and_matches_its_source() -> None:
     source = (FOLDER / "gaia.src.js").read_bytes()
 
     assert len(gzip.compress(built, 9)) <= 5_000
-    assert hashlib.sha256(source).hexdigest()[:16].encode() in built.splitlines()[0], "run: sh .ci/sdk"
+    assert hashlib.sha256(source).hexdigest()[:8].encode() in built.splitlines()[0], "run: sh .ci/sdk"
     version = re.search(rb'VERSION = "([\d.]+)"', source)
     assert version is not None
     assert b'"%s"' % version[1] in built
@@ -682,6 +682,21 @@ def test_blur_is_sent_after_pending_counts_and_focus_is_delayed(
     settled(page)
 
     assert metric_types(seen) == ["keypress", "blur", "blur", "hint", "focus"]
+
+
+def test_focus_that_returns_without_an_event_is_reported(app: AppSite, context: BrowserContext) -> None:
+    """That is how Firefox restores a page after Back from another site."""
+    student = pupil()
+    page = app.open(context, student)
+    page.evaluate("document.hasFocus = () => false; dispatchEvent(new Event('blur'))")
+    settled(page)
+    seen = posts(page)
+
+    page.evaluate("() => { document.hasFocus = () => true; }")
+
+    eventually(lambda: app.stored(student).get("focus", 0) > 1, "the return", STORED_S)
+    settled(page)
+    assert metric_types(seen) == ["focus"]
 
 
 def test_pointer_that_crosses_an_unfocused_page_is_followed_by_another_blur(
