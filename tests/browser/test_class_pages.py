@@ -87,6 +87,18 @@ def test_chosen_trends_period_keeps_the_keyboard_focus(teacher: Page, demo: Demo
     expect(year).to_be_focused()
 
 
+def test_folded_tables_of_the_trends_are_open_only_while_printing(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}trends/")
+    folded = teacher.locator("details.more:not([open])")
+    before = folded.count()
+    assert before
+
+    teacher.evaluate("dispatchEvent(new Event('beforeprint'))")
+    expect(folded).to_have_count(0)
+    teacher.evaluate("dispatchEvent(new Event('afterprint'))")
+    expect(folded).to_have_count(before)
+
+
 def test_back_to_the_previous_trends_period_shows_the_whole_page(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}trends/")
     year = teacher.get_by_role("link", name="School year")
