@@ -1866,6 +1866,35 @@ def test_stored_start_of_a_class_gives_way_to_earlier_terms(run: Any, terms: str
     assert ("c3", "x12") in places()
 
 
+@pytest.mark.parametrize("mode", ["bulk", "delta"])
+def test_new_start_of_a_term_applies_to_a_class_that_the_file_does_not_list(run: Any, mode: str) -> None:
+    run(zipped(with_next_years_class()))
+    status = f"active,{NOW}" if mode == "delta" else ","
+    terms = zipped({"academicSessions": f"{DELTA_TERMS}y2,{status},2020-09-01,2100-07-01\n"}, mode)
+
+    assert [row["sourced_id"] for row in run(terms)["classes"]["changed"]] == ["c3"]
+    assert writes_nothing(run(terms))
+    run(zipped({"enrollments": f"{DELTA_ENROLLMENTS}e8,active,{NOW},c3,u2,student\n"}, "delta"))
+    assert ("c3", "x12") in places()
+
+
+@pytest.mark.parametrize(("mode", "is_placed"), [("delta", False), ("bulk", True)])
+def test_class_that_gains_a_later_term_keeps_its_start_unless_its_first_term_is_gone(
+    run: Any, mode: str, *, is_placed: bool
+) -> None:
+    run(zipped(with_next_years_class()))
+    status = f"active,{NOW}" if mode == "delta" else ","
+    files = {
+        "academicSessions": f"{DELTA_TERMS}y3,{status},2100-09-01,2101-07-01\n",
+        "classes": f'{DELTA_CLASSES_WITH_TERMS}c3,active,{NOW},8B Maths,o1,"y2,y3"\n',
+        "enrollments": f"{DELTA_ENROLLMENTS}e8,active,{NOW},c3,u2,student\n",
+    }
+
+    run(zipped(files, manifest=manifest(dict.fromkeys(files, "delta") | {"academicSessions": mode})))
+
+    assert (("c3", "x12") in places()) == is_placed
+
+
 def test_bulk_file_without_terms_forgets_the_start_of_a_class(run: Any) -> None:
     files = with_next_years_class()
     run(zipped(files))

@@ -136,11 +136,6 @@ class Class:
     course: str
     terms: tuple[str, ...]
 
-    @property
-    def term_ids(self) -> str:
-        """The terms as a `Classroom` stores them."""
-        return ",".join(sorted(self.terms))
-
 
 @dataclass(frozen=True, slots=True)
 class User:

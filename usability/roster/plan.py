@@ -25,8 +25,8 @@ class ClassRow:
     school: str
     name: str
     subject: str
-    term_ids: str = ""
-    starts_on: dt.date | None = None
+    term_ids: str
+    starts_on: dt.date | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,9 @@
 
 import datetime as dt
 from collections.abc import Iterator
+from dataclasses import replace
 
+from usability.models import Classroom
 from usability.roster.parse import Class, Issue, RosterError
 from usability.roster.plan import ClassRow, Ending, SchoolRow
 from usability.roster.planner.draft import TAKEN, Draft, is_past, record_comparison
@@ -48,8 +50,17 @@ def plan_classes(draft: Draft) -> None:
             _plan_class(draft, row)
     fully_listed = draft.gone_schools | (draft.scope if table.mode == "bulk" else set())
     for key, stored in draft.classes.items():
-        if key not in table.rows and stored.school.sourced_id in fully_listed:
+        if key in table.rows:
+            continue
+        if stored.school.sourced_id in fully_listed:
             _end_class(draft, key, "the class is not in the roster any more")
+        elif (
+            stored.school.sourced_id
+            and not stored.is_archived
+            and (starts_on := draft.start_of(key)) != stored.starts_on
+        ):
+            wanted = replace(_as_stored(key, stored), starts_on=starts_on)
+            record_comparison(draft.plan.classes, stored.pk, wanted, {"terms": True})
     _report_unused_terms(draft)
 
 
@@ -70,7 +81,7 @@ def _report_unused_terms(draft: Draft) -> None:
     used = {term for row in draft.roster.classes.rows.values() for term in row.terms}
     for term in draft.roster.sessions.rows.values():
         if term.sourced_id not in used:
-            why = "the file has no class of this term; import a bulk file to apply its dates"
+            why = "the file has no class of this term; import a bulk file to apply its end"
             draft.skip("academicSessions.csv", term, why, "class")
 
 
@@ -108,7 +119,7 @@ def _plan_class(draft: Draft, row: Class) -> None:
         row.school,
         row.title,
         subject,
-        row.term_ids,
+        ",".join(sorted(row.terms)),
         draft.start_of(row.sourced_id),
     )
     draft.live_classes.add(row.sourced_id)
@@ -133,8 +144,12 @@ def _end_class(draft: Draft, sourced_id: str, reason: str) -> None:
     draft.live_classes.discard(sourced_id)
     stored = draft.classes.get(sourced_id)
     if stored is not None and not stored.is_archived:
-        row = ClassRow(sourced_id, stored.school.sourced_id or "", stored.name, stored.subject)
-        draft.plan.classes.ended.append(Ending(stored.pk, row))
+        draft.plan.classes.ended.append(Ending(stored.pk, _as_stored(sourced_id, stored)))
+
+
+def _as_stored(sourced_id: str, stored: Classroom) -> ClassRow:
+    school = stored.school.sourced_id or ""
+    return ClassRow(sourced_id, school, stored.name, stored.subject, stored.term_ids, stored.starts_on)
 
 
 def _is_over(draft: Draft, row: Class) -> bool:

@@ -78,15 +78,16 @@ class Draft:
     def start_of(self, classroom: str) -> dt.date | None:
         """Return the first day of the class's first term, or None if that is unknown.
 
-        A delta need not repeat a class or its terms. The stored day then applies, unless the class has other terms now.
+        A delta need not repeat a class or its terms. The stored day stands in for the omitted terms that the class
+        already had: none of them starts earlier.
         """
         listed, stored = self.roster.classes.rows.get(classroom), self.classes.get(classroom)
-        if listed is None:
-            return stored.starts_on if stored else None
-        terms = [term for key in listed.terms if (term := self.roster.sessions.rows.get(key))]
-        starts = [term.start_date for term in terms]
-        if len(terms) < len(listed.terms):
-            if self.roster.classes.mode != "delta" or stored is None or stored.term_ids != listed.term_ids:
+        stored_ids = set(stored.term_ids.split(",")) if stored else set()
+        term_ids, terms = set(listed.terms) if listed else stored_ids, self.roster.sessions.rows
+        starts = [terms[key].start_date for key in term_ids if key in terms]
+        if omitted := {key for key in term_ids if key not in terms}:
+            is_complete = listed and "bulk" in (self.roster.classes.mode, self.roster.sessions.mode)
+            if is_complete or stored is None or not omitted <= stored_ids:
                 return None
             starts.append(stored.starts_on)
         return min(filter(None, starts), default=None) if all(starts) else None
