@@ -478,7 +478,7 @@
     run.ending.signal.addEventListener("abort", answered);
   }
 
-  /** Report when the student leaves the page or returns. Return the function that checks for either. */
+  /** Report when the student leaves the page or returns. Return a function that checks for a return. */
   function listenToAttention() {
     let isHere = null;
     let wasHere; // a frame is in front without the focus until the student first clicks in it
@@ -507,7 +507,8 @@
       fold();
       watched("blur", 1);
     });
-    return look;
+    // Not for leaving: a late `blur` could follow the `focus` of the page that the student has gone to.
+    return () => isHere || look();
   }
 
   function leave() {
@@ -516,8 +517,8 @@
     beacon();
   }
 
-  function tick(look) {
-    look(); // after Back from another site, Firefox gives the page the focus only once all its events have fired
+  function tick(lookForReturn) {
+    lookForReturn(); // after Back from another site, Firefox gives the page the focus only once all its events have fired
     fold();
     // While batches are queued, let the next one fill up. Otherwise, when a school's network comes back, each student
     // would send hundreds of small batches.

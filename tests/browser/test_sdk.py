@@ -699,6 +699,22 @@ def test_focus_that_returns_without_an_event_is_reported(app: AppSite, context: 
     assert metric_types(seen) == ["focus"]
 
 
+def test_focus_that_leaves_without_an_event_is_not_reported_late(
+    app: AppSite, context: BrowserContext
+) -> None:
+    """That happens from a nested frame. The blur could be dated after the next page's focus, and end that too."""
+    student = pupil()
+    page = app.open(context, student)
+    settled(page)
+    seen = posts(page)
+
+    page.evaluate("() => { document.hasFocus = () => false; GAIA.hint(); }")
+    eventually(lambda: app.stored(student).get("hint"), "the batch of a later tick", STORED_S)
+    settled(page)
+
+    assert metric_types(seen) == ["hint"]
+
+
 def test_pointer_that_crosses_an_unfocused_page_is_followed_by_another_blur(
     app: AppSite, context: BrowserContext
 ) -> None:
