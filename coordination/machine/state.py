@@ -590,6 +590,14 @@ def has_outstanding(state: State) -> bool:
     return len(state.deadlines) > 0
 
 
-def wall_ms(state: State, logical_ms: int) -> int:
+def wall_ms(at: State | Recorded, logical_ms: int) -> int:
     """Return the unix milliseconds at which the logical clock will reach `logical_ms`, for display only."""
-    return state.stamp_ms + logical_ms - state.clock_ms
+    return logical_ms + clock_offset_ms(at)
+
+
+def clock_offset_ms(at: State | Recorded) -> int:
+    """Return how far the wall clock is ahead of the logical clock.
+
+    This grows while the logical clock stands still, and falls again after a node whose clock was fast.
+    """
+    return at.stamp_ms - at.clock_ms

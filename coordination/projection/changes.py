@@ -186,10 +186,6 @@ def history_of(recorded: Recorded) -> Patch:
     }
 
 
-def _wall_clock_ms(recorded: Recorded, logical_ms: int) -> int:
-    return recorded.stamp_ms + logical_ms - recorded.clock_ms
-
-
 def _ignore(changes: Changes, event: Any, recorded: Recorded) -> None:
     """Ignore an event that changes no row."""
 
@@ -207,7 +203,7 @@ def _registered(changes: Changes, event: e.SessionRegistered, recorded: Recorded
         last_heartbeat=recorded.stamp_ms,
         consecutive_failures=_clamped_count(event.consecutive_failures),
         lease_token=event.lease_token,
-        lease_expires_at=_wall_clock_ms(recorded, event.lease_expires_ms),
+        lease_expires_at=wall_ms(recorded, event.lease_expires_ms),
         **_session_settings(event),
     )
 
@@ -231,7 +227,7 @@ def _session_settings(source: e.SessionRegistered | e.SessionUpdated | Session) 
 def _renewed(changes: Changes, event: e.SessionRenewed, recorded: Recorded) -> None:
     changes.session(
         event.session_name,
-        lease_expires_at=_wall_clock_ms(recorded, event.lease_expires_ms),
+        lease_expires_at=wall_ms(recorded, event.lease_expires_ms),
         health_status=event.health.value,
         last_heartbeat=recorded.stamp_ms,
         load=_load(event.load_milli),
@@ -287,7 +283,7 @@ def _session_counted(changes: Changes, event: e.SessionCounted, recorded: Record
 
 
 def _run_after(recorded: Recorded, run_after_ms: int) -> int | None:
-    return _wall_clock_ms(recorded, run_after_ms) if run_after_ms else None
+    return wall_ms(recorded, run_after_ms) if run_after_ms else None
 
 
 def _enqueued(changes: Changes, event: e.TaskEnqueued, recorded: Recorded) -> None:
@@ -322,7 +318,7 @@ def _claimed(changes: Changes, event: e.TaskClaimed, recorded: Recorded) -> None
         status="assigned",
         claimed_by_id=event.session_name,
         claimed_at=recorded.stamp_ms,
-        claim_expires_at=_wall_clock_ms(recorded, event.expires_ms),
+        claim_expires_at=wall_ms(recorded, event.expires_ms),
         claim_token=event.claim_token,
         progress=0.0,
         progress_note="",
@@ -348,7 +344,7 @@ def _task_renewed(changes: Changes, event: e.TaskRenewed, recorded: Recorded) ->
         status=unwritten.get("status"),
         claimed_by_id=event.session_name,
         claimed_at=unwritten.get("claimed_at"),
-        claim_expires_at=_wall_clock_ms(recorded, event.expires_ms),
+        claim_expires_at=wall_ms(recorded, event.expires_ms),
         progress=float(min(100, max(0, event.percent))),
         progress_note=text(event.note, 255),
     )
@@ -469,7 +465,7 @@ def _lock_acquired(changes: Changes, event: e.LockAcquired, recorded: Recorded) 
         "lock_key": key,
         "owner_id": text(event.owner_id),
         "acquired_at": recorded.stamp_ms,
-        "expires_at": _wall_clock_ms(recorded, event.expires_ms),
+        "expires_at": wall_ms(recorded, event.expires_ms),
         "renewed_count": 0,
         "fencing_token": event.fencing_token,
         "metadata": json_of(event.metadata),
@@ -480,7 +476,7 @@ def _lock_renewed(changes: Changes, event: e.LockRenewed, recorded: Recorded) ->
     key = text(event.lock_key)
     patch = changes.locks.get(key) or {"lock_key": key}
     changes.locks[key] = patch | {
-        "expires_at": _wall_clock_ms(recorded, event.expires_ms),
+        "expires_at": wall_ms(recorded, event.expires_ms),
         "renewed_count": _clamped_count(event.renewed_count),
         "metadata": json_of(event.metadata),
     }
@@ -493,7 +489,7 @@ def _lock_freed(changes: Changes, event: e.LockReleased | e.LockExpired, recorde
 def _affinity_changed(changes: Changes, event: e.AffinityEvent, recorded: Recorded) -> None:
     if _has_row(event):
         changes.affinities[event.session_name, event.lesson_id] = _affinity(
-            event, event.session_name, _wall_clock_ms(recorded, min(event.last_used_ms, recorded.clock_ms))
+            event, event.session_name, wall_ms(recorded, min(event.last_used_ms, recorded.clock_ms))
         )
 
 

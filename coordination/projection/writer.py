@@ -15,7 +15,7 @@ from coordination.machine.events import (
     TaskFailed,
     TermStarted,
 )
-from coordination.machine.state import State
+from coordination.machine.state import State, clock_offset_ms
 from coordination.projection import tables
 from coordination.projection.changes import Changes, changes_of, fold, history_of, is_uuid, json_text, text
 from coordination.projection.tables import Patch
@@ -87,11 +87,11 @@ def _write_in_parts(cursor: CursorWrapper, events: Sequence[Recorded], offset_ms
     `offset_ms` is the clock offset that the rows' deadlines assume. Return the one that they assume afterwards.
     """
     if offset_ms is None:
-        offset_ms = _clock_offset_ms(events[0])
+        offset_ms = clock_offset_ms(events[0])
     changes = Changes()
     for recorded in events:
         event = recorded.event
-        drift_ms = _clock_offset_ms(recorded) - offset_ms
+        drift_ms = clock_offset_ms(recorded) - offset_ms
         has_offset_moved = abs(drift_ms) >= DRIFT_MS_MIN
         if (
             has_offset_moved
@@ -113,14 +113,6 @@ def _write_in_parts(cursor: CursorWrapper, events: Sequence[Recorded], offset_ms
             changes = Changes()
     _write(cursor, changes)
     return offset_ms
-
-
-def _clock_offset_ms(at: Recorded | State) -> int:
-    """Return how far the wall clock is ahead of the logical clock.
-
-    This grows while the logical clock stands still, and falls again after a node whose clock was fast.
-    """
-    return at.stamp_ms - at.clock_ms
 
 
 def _may_change_owner(recorded: Recorded, changes: Changes) -> bool:
@@ -316,7 +308,7 @@ def reconcile(state: State, writer: WriterIdentity) -> int:
         is_foreign = watermark.is_foreign_to(writer.cluster_id)
         _rewrite(cursor, state, watermark, is_lost=is_foreign)
         _note_gap(cursor, state, watermark, is_lost=is_foreign)
-        advance_watermark(cursor, state, _clock_offset_ms(state), writer, reconciled=1)
+        advance_watermark(cursor, state, clock_offset_ms(state), writer, reconciled=1)
         return state.revision
 
 
