@@ -99,6 +99,8 @@ GOLDEN = {
     "golden_changed_affinity.json": CHANGED_AFFINITY,
     "golden_corrected_stamp.json": CORRECTED_STAMP,
 }
+APPENDED = {Tick: [False], commands.TaskAssign: [False]}
+"""The defaults of the fields that commands have gained since the golden logs were written."""
 
 
 @pytest.mark.parametrize("name", GOLDEN)
@@ -150,17 +152,18 @@ def test_snapshot_of_an_earlier_version_is_restored():
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_commands_encode_as_in_the_golden_log_except_for_appended_fields(name):
-    """An earlier release reads the fields that it knows by their positions, and ignores the rest."""
-    version, *_ = fixed = msgspec.msgpack.decode(
-        bytes.fromhex(json.loads((FOLDER / name).read_text())["batch"])
-    )
+def test_commands_encode_to_the_golden_bytes_and_the_fields_appended_since(name):
+    fixed = bytes.fromhex(json.loads((FOLDER / name).read_text())["batch"])
+    version, stamp_ms, written = msgspec.msgpack.decode(fixed)
+    assert msgspec.msgpack.encode([version, stamp_ms, written]) == fixed
+    extended = [
+        fields + APPENDED.get(type(command), [])
+        for command, fields in zip(GOLDEN[name], written, strict=True)
+    ]
 
-    *head, today = msgspec.msgpack.decode(
-        codec.encode_batch(Batch(version=version, stamp_ms=STAMP_MS, commands=GOLDEN[name]))
-    )
+    today = codec.encode_batch(Batch(version=version, stamp_ms=STAMP_MS, commands=GOLDEN[name]))
 
-    assert [*head, [new[: len(old)] for new, old in zip(today, fixed[-1], strict=True)]] == fixed
+    assert today == msgspec.msgpack.encode([version, stamp_ms, extended])
 
 
 def test_golden_logs_cover_every_command_type():
