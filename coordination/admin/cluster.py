@@ -12,6 +12,7 @@ from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.defaultfilters import pluralize
+from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils import timezone
 from django.utils.text import get_text_list
@@ -35,6 +36,7 @@ class ClusterAdmin(Window):
         """Put the custom pages before Django's, so that they match first."""
         wrap = self.admin_site.admin_view
         return [
+            path("status/", wrap(self.status_view), name="coordination_cluster_status"),
             path("transfer/", wrap(self.transfer_view), name="coordination_cluster_transfer"),
             path("add/", wrap(self.add_member_view), name="coordination_cluster_add"),
             path("remove/", wrap(self.remove_member_view), name="coordination_cluster_remove"),
@@ -47,23 +49,28 @@ class ClusterAdmin(Window):
     ) -> HttpResponse:
         """Show a one-sentence summary of the cluster, and its members with their lag."""
         self._check_view(request)
-        status = None
+        return self.page(request, "admin/coordination/cluster.html", "Cluster", **self._overview(request))
+
+    def status_view(self, request: HttpRequest) -> HttpResponse:
+        """Render the part of the page that refreshes itself."""
+        self._check_view(request)
+        return TemplateResponse(request, "admin/coordination/_cluster_status.html", self._overview(request))
+
+    def _overview(self, request: HttpRequest) -> dict[str, Any]:
         try:
-            status = services.cluster_status()
+            status, no_response = services.cluster_status(), ""
         except NotAvailable as error:
-            messages.error(request, f"No response from the cluster: {error.detail}.")
-        return self.page(
-            request,
-            "admin/coordination/cluster.html",
-            "Cluster",
-            status=status,
-            read_at=timezone.now(),
-            sentence=sentence_of(status),
-            members=[(member, badge(member.role)) for member in status.members] if status else [],
-            is_reachable=status is not None and any(member.address for member in status.members),
-            projected=ProjectionState.objects.first(),
-            may_act=self.has_act_permission(request),
-        )
+            status, no_response = None, error.detail
+        return {
+            "status": status,
+            "no_response": no_response,
+            "read_at": timezone.now(),
+            "sentence": sentence_of(status),
+            "members": [(member, badge(member.role)) for member in status.members] if status else [],
+            "is_standalone": status is not None and not any(member.address for member in status.members),
+            "projected": ProjectionState.objects.first(),
+            "may_act": self.has_act_permission(request),
+        }
 
     def transfer_view(self, request: HttpRequest) -> HttpResponse:
         """Transfer leadership to the chosen member."""

@@ -1,4 +1,4 @@
-// When a refresh of the admin's counters fails, replace the stale numbers with a notice until the next one succeeds.
+// When a refresh of an admin page's status fails, replace the stale numbers with a notice until the next one succeeds.
 "use strict";
 
 for (const failure of ["htmx:response:error", "htmx:error"]) {

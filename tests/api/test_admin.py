@@ -878,7 +878,7 @@ def test_cluster_page_offers_leadership_transfer_only_to_followers():
     ]
     context = {"status": {"leader": "a"}, "members": members, "may_act": True}
 
-    page = render_to_string("admin/coordination/cluster.html", context)
+    page = render_to_string("admin/coordination/_cluster_status.html", context)
 
     assert [name for name in roles if f'aria-label="Make leader: {name}"' in page] == ["b"]
     assert [name for name in roles if f'aria-label="Remove {name}"' in page] == list(roles)

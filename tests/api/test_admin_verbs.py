@@ -436,6 +436,15 @@ def test_cluster_page_summarizes_health_in_one_sentence(site, operator):
     assert "Healthy: n0 is the leader. A single node cannot tolerate a failure." in text
 
 
+def test_refreshed_cluster_status_says_why_no_node_responds(site, operator, monkeypatch):
+    monkeypatch.setattr(services, "cluster_status", Mock(side_effect=NotAvailable("n0: no answer")))
+
+    text = operator.get(reverse("admin:coordination_cluster_status")).text
+
+    assert "No node is responding" in text
+    assert "No response from the cluster: n0: no answer." in text
+
+
 def test_fleet_counts_warn_of_stale_data_when_the_cluster_is_in_trouble(site, operator, monkeypatch):
     well = replace(services.cluster_status(), trouble="")
     statuses = [well, replace(well, trouble="no leader is known"), NotAvailable("no node answers")]

@@ -224,6 +224,41 @@ def test_fleet_counts_show_no_answer_while_polls_fail(desk: Page) -> None:
     expect(part).to_contain_text("idle")
 
 
+def test_cluster_page_follows_the_cluster_without_moving_the_focus(desk: Page, demo: Demo) -> None:
+    desk.goto(f"{ADMIN}projectionstate/")
+    revision = desk.get_by_role("row", name=re.compile("^Revision")).get_by_role("cell")
+    members = desk.get_by_role("region", name="Members")
+    before = revision.inner_text()
+    members.focus()
+
+    a_session(demo)
+
+    expect(revision).not_to_have_text(before)
+    expect(members).to_be_focused()
+
+
+def test_cluster_page_does_not_look_busy_while_it_refreshes(desk: Page) -> None:
+    desk.route("**/status/", held_back)
+    with desk.expect_request("**/status/"):
+        desk.goto(f"{ADMIN}projectionstate/")
+
+    expect(desk.locator(".htmx-request")).to_have_count(1)
+    expect(desk.locator(".htmx-request table")).to_have_count(0)
+
+
+def test_cluster_page_shows_no_answer_instead_of_healthy_while_polls_fail(desk: Page) -> None:
+    desk.goto(f"{ADMIN}projectionstate/")
+    part = desk.locator("#cluster-status")
+
+    desk.route("**/status/", lambda one: one.fulfill(status=503))
+    expect(part).to_contain_text("Could not refresh")
+    expect(part).not_to_contain_text("Healthy")
+
+    desk.unroute("**/status/")
+    expect(part).to_contain_text("Healthy")
+    expect(part).not_to_contain_text("Could not refresh")
+
+
 def test_load_cell_in_the_session_list_does_not_overflow(desk: Page, demo: Demo) -> None:
     name = a_session(demo)
     eventually(lambda: is_listed(desk, "claudesession", name))
