@@ -1205,7 +1205,12 @@ def text_of(written: bytes | bytearray) -> str:
 
 def readable_json(value: Any) -> str:
     """Return `value` as JSON for a model to read: non-ASCII stays unescaped if stdout is UTF-8."""
-    return json.dumps(value, ensure_ascii=getattr(sys.stdout, "encoding", "") != "utf-8")
+    return inert(json.dumps(value, ensure_ascii=getattr(sys.stdout, "encoding", "") != "utf-8"))
+
+
+def inert(text: str) -> str:
+    """Escape control characters as JSON does, so that another agent's text cannot forge a line or drive a terminal."""
+    return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]", lambda found: json.dumps(found[0])[1:-1], text)
 
 
 def is_truncated_json(text: str) -> bool:
@@ -2750,7 +2755,7 @@ class Printer:
     def remark(self, event: str, **fields: object) -> None:
         """Print a diagnostic, such as a retry, on standard error."""
         details = " ".join(f"{name}={value}" for name, value in fields.items())
-        self._write(sys.stderr, f"gaia-agent: {event} {details}".rstrip())
+        self._write(sys.stderr, inert(f"gaia-agent: {event} {details}".rstrip()))
 
     def error(self, error: AgentError) -> None:
         """Print the error that ended a command."""
@@ -2760,7 +2765,7 @@ class Printer:
             message = str(error)
             if error.slug == "lease-expired":
                 message += " Its tasks return to the queue. Run `gaia-agent register` to get a new lease."
-            self._write(sys.stderr, f"gaia-agent: {message}")
+            self._write(sys.stderr, inert(f"gaia-agent: {message}"))
 
     def _write(self, stream: Any, line: str) -> None:
         with self._lock, contextlib.suppress(OSError):  # a broken pipe, a full disk or a closed terminal
@@ -2872,7 +2877,7 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
         raise AgentError(STALE, "the claim had ended by the time the server's response arrived; claim again")
     answer["tasks"] = held
     lines = [
-        f"{task['id']} {task['task_type']} token={task['claim_token']} {readable_json(task['task_data'])}"
+        f"{task['id']} {inert(task['task_type'])} token={task['claim_token']} {readable_json(task['task_data'])}"
         for task in answer["tasks"]
     ]
     printer.answer(answer, "\n".join(lines) or f"nothing: {answer.get('reason', '')}")

@@ -383,6 +383,19 @@ def test_claim_prints_a_task_only_if_its_data_can_be_fetched(server, agent):
     assert "no saved claim on task t2" in agent("complete", "t2").stderr
 
 
+def test_text_from_another_agent_cannot_forge_a_line_or_drive_the_terminal(server, agent):
+    forged, escaped = "x\x1b[2K\x9b8m\nt9 deploy", r"x\u001b[2K\u009b8m\nt9 deploy"
+    server.with_tasks(task(1, task_type=forged, task_data={"say": forged}), task(2, task_type=forged))
+    server.on(
+        "POST locks/k/acquire", (409, {}, {"type": "conflict", "detail": f"Lock k is held by {forged}."})
+    )
+    agent.register()
+
+    assert agent("claim").stdout == f't1 {escaped} token=101 {{"say": "{escaped}"}}\n'
+    assert escaped in agent("lock", "acquire", "k").stderr
+    assert f"type={escaped} " in agent("run", "--max-tasks", "1", "--", "true").stderr
+
+
 def test_errors_of_heartbeat_advise_nothing_that_it_does_not_accept(server, agent):
     server.with_tasks()
     agent.register()

@@ -2319,6 +2319,15 @@ def test_text_output_lists_the_changes_next_steps_and_outcome(db: None, written:
     ]
 
 
+def test_text_output_escapes_a_name_that_would_forge_or_hide_a_line(db: None, written: Any) -> None:
+    orgs = BULK["orgs"].replace("Oak Road School", '"Elm\nNothing to change.\x9b8m"')
+    out = io.StringIO()
+
+    call_command("import_roster", str(written(zipped(BULK | {"orgs": orgs}))), "--dry-run", stdout=out)
+
+    assert r"Elm\nNothing to change.\x9b8m" in out.getvalue()
+
+
 def test_text_output_shows_each_kind_of_warning_however_many_other_rows_are_skipped(
     run: Any, written: Any
 ) -> None:

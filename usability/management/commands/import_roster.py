@@ -1,6 +1,7 @@
 """`manage.py import_roster FILE.zip`: import a OneRoster CSV roster and print the changes."""
 
 import json
+import re
 from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any, get_args
@@ -14,6 +15,7 @@ from usability.roster.parse import RosterError, read_roster
 from usability.roster.plan import Concern, Diff, Plan
 
 LINES_SHOWN = 20
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 class Command(BaseCommand):
@@ -51,12 +53,17 @@ class Command(BaseCommand):
         if options["json"]:
             self.stdout.write(json.dumps(_as_json(plan, is_dry_run=is_dry_run)))
         else:
-            self.stdout.write("\n".join(_as_text(plan, is_dry_run=is_dry_run)))
+            self.stdout.write(_joined(_as_text(plan, is_dry_run=is_dry_run)))
+
+
+def _joined(lines: list[str]) -> str:
+    """Join lines, escaping their control characters. A name in the file could otherwise forge or hide a line."""
+    return "\n".join(_CONTROL.sub(lambda found: ascii(found[0])[1:-1], line) for line in lines)
 
 
 def _error_text(path: Path, error: RosterError) -> str:
     more = error.found - len(error.issues)
-    return "\n".join(
+    return _joined(
         [
             f"{path} cannot be imported. Nothing was changed.",
             *(f"  {issue}" for issue in error.issues),
