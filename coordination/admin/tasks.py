@@ -117,6 +117,7 @@ class TaskAdmin(Window):
         "created_at",
     )
     list_filter = ("status", WaitingFilter, "created_at", "lesson__project", ("task_type", StepFilter))
+    linked_filters = ("lesson",)
     list_select_related = ("claimed_by", "lesson")
     search_fields = (
         "idempotency_key__startswith",

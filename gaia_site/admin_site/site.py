@@ -12,13 +12,16 @@ from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import SOURCE_MODEL_VAR
 from django.contrib.admin.templatetags.admin_urls import admin_urlname
+from django.contrib.admin.views.main import ERROR_FLAG, IGNORED_PARAMS, PAGE_VAR
 from django.core.exceptions import BadRequest, ValidationError
 from django.db.models import Field
 from django.http import HttpRequest, QueryDict
 from django.template.response import TemplateResponse
 from django.urls import reverse
 
-_DATE_PART = re.compile(r"__(?:iso_)?(year|month|day)(?:__(?:exact|[gl]te?))?$")
+_DATE_PART = re.compile(r"__(year|month|day)$")
+# What Django's filters and date hierarchy append to the path of their field.
+_FILTER_SUFFIX = re.compile(r"(?:__id)?(?:__(?:exact|isnull|gte|lt|year|month|day))?$")
 _ROW_LINK = re.compile(r'<a href="(?P<address>/[^"]*/change/)"[^>]*>(?P<words>[^<]*)</a>')
 
 # The sections into which the index divides a long app, by model. Any other model stays under its app's name.
@@ -52,6 +55,19 @@ def _check_selection(form: QueryDict, key: Field[Any, Any]) -> None:
         raise BadRequest("the selection contains an invalid primary key")
 
 
+def _check_filters(query: QueryDict, model_admin: admin.ModelAdmin[Any]) -> None:
+    """Allow only the filters that a list offers, and those in its `linked_filters`, which other pages link to.
+
+    Django accepts any lookup on any column. With `?content__regex=`, a user could guess a hidden column bit by bit.
+    """
+    offered = {model_admin.date_hierarchy, *getattr(model_admin, "linked_filters", ())}
+    for entry in model_admin.list_filter:
+        offered.add(entry[0] if isinstance(entry, tuple) else getattr(entry, "parameter_name", entry))
+    for name in query.keys() - {*IGNORED_PARAMS, PAGE_VAR, ERROR_FLAG}:
+        if _FILTER_SUFFIX.sub("", name) not in offered:
+            raise BadRequest("the list has no such filter")
+
+
 def _check_dates(query: QueryDict) -> None:
     """Validate the years, months and days of a filter. Django raises if it cannot make a date range of them."""
     for name, texts in query.lists():
@@ -78,7 +94,7 @@ def _without_source_model(form: QueryDict) -> QueryDict:
 
 
 class AdminSite(admin.AdminSite):
-    """An admin site that answers 400 to a malformed selection or date, and finds nothing for a query with NUL."""
+    """An admin site that answers 400 to a malformed selection or filter, and finds nothing for a query with NUL."""
 
     def get_app_list(self, request: HttpRequest, app_label: str | None = None) -> list[Any]:
         """Divide the apps into `SECTIONS`, except on an app's own page, which Django names after the first."""
@@ -102,6 +118,8 @@ class AdminSite(admin.AdminSite):
             if isinstance(owner, admin.ModelAdmin):
                 _check_selection(request.POST, owner.opts.pk)
                 _check_dates(request.GET)
+                if view == owner.changelist_view:
+                    _check_filters(request.GET, owner)
                 if SOURCE_MODEL_VAR in request.POST:
                     request.POST = _without_source_model(request.POST)
             answer = view(request, *args, **kwargs)

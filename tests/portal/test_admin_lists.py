@@ -1,7 +1,9 @@
 """Every admin list page: it renders, has a readable name and makes a bounded number of queries."""
 
+import html
 import re
 from datetime import timedelta
+from urllib.parse import parse_qs
 
 import pytest
 from django.apps import apps
@@ -213,7 +215,7 @@ def test_student_list_shows_current_classes_without_a_query_per_student(operator
     cells = re.findall(r'<td class="field-classes">(?:<a .*?>)?([^<]+)', operator.get(address).text)
 
     assert sorted(cells) == ["7B Maths", "7B Maths", "none"]
-    assert queries_of(operator, address) <= queries_of(operator, f"{address}?student_id=s-0")
+    assert queries_of(operator, address) <= queries_of(operator, f"{address}?q=s-0")
 
 
 def test_students_who_left_are_not_counted_as_on_no_roster(operator, classroom):
@@ -251,40 +253,69 @@ def test_alert_list_shows_interruption_in_words_instead_of_an_icon(admin_client,
 
 
 @pytest.mark.parametrize(
-    ("label", "look"),
+    ("label", "look", "listed"),
     [
-        ("usability_student", "view_student"),
-        ("usability_teacherdashboardalert", "view_alert"),
-        ("usability_intervention", "view_intervention"),
-        ("usability_satisfactionrating", "view_ratings"),
+        ("usability_student", "view_student", []),
+        ("usability_teacherdashboardalert", "view_alert", []),
+        ("usability_intervention", "view_intervention", ["s-0", "s-1"]),
+        ("usability_satisfactionrating", "view_ratings", ["s-0", "s-1"]),
     ],
 )
-def test_viewing_one_student_is_logged_but_listing_many_is_not(label, look, operator, classroom, alice):
+def test_viewing_one_student_is_logged_but_listing_many_is_only_if_it_shows_free_text(
+    label, look, listed, operator, classroom, alice
+):
     for number in (0, 1):
         about = {"student_id": f"s-{number}", "app_name": "fractions-lab"}
         services.record_rating(**about, session_id="s", rating=2, feedback_text="It went too fast")
         alert = services.raise_alert(**about, alert_type="help", severity="warning", details={})
         services.record_intervention(alert.pk, who=alice, kind="talked")
-    looks = StudentAccess.objects.filter(user__username="operator").values_list("student_id", "action")
     row = apps.get_model(*label.split("_")).objects.first()
 
-    operator.get(reverse(f"admin:{label}_changelist"))
-    assert list(looks.all()) == []
+    def logged_by(page: str, *args: object, **query: str) -> list[str]:
+        before = list(StudentAccess.objects.values_list("pk", flat=True))
+        assert operator.get(reverse(f"admin:{label}_{page}", args=args), query).status_code == 200
+        added = StudentAccess.objects.exclude(pk__in=before).filter(user__username="operator", action=look)
+        return sorted(added.values_list("student_id", flat=True))
 
-    operator.get(reverse(f"admin:{label}_changelist"), {"q": "s-1"})
-    assert list(looks.all()) == [("s-1", look)]
-
-    assert operator.get(reverse(f"admin:{label}_change", args=[row.pk])).status_code == 200
-    assert looks.count() == 2
+    assert logged_by("changelist") == listed
+    assert logged_by("changelist", q="s-1") == ["s-1"]
+    assert len(logged_by("change", row.pk)) == len(logged_by("history", row.pk)) == 1
 
 
-def test_student_search_is_logged_even_if_the_id_is_a_prefix_of_another(operator, classroom):
-    for student_id in ("s-1", "s-10"):
-        services.record_rating(student_id=student_id, app_name="fractions-lab", session_id="s", rating=2)
+def test_search_is_logged_for_every_student_that_it_finds(operator, classroom):
+    Student.objects.filter(student_id__in=["s-0", "s-2"]).update(display_name="One of the Quorn twins")
 
-    operator.get(reverse("admin:usability_satisfactionrating_changelist"), {"q": "s-1"})
+    operator.get(reverse("admin:usability_student_changelist"), {"q": "Quorn"})
 
-    assert list(StudentAccess.objects.values_list("student_id", "action")) == [("s-1", "view_ratings")]
+    assert sorted(StudentAccess.objects.values_list("student_id", flat=True)) == ["s-0", "s-2"]
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "usability/xapidocument/?content__regex=^.x7b",
+        "usability/xapidocument/?content__gte=a",
+        "usability/xapistatement/?body__result__response__icontains=dad",
+        "usability/satisfactionrating/?student_id__in=s-0,s-1",
+        "usability/satisfactionrating/?app_name__regex=(",
+        "usability/classroom/?name__regex=(",
+        "gaia_site/apikey/?digest__startswith=a",
+    ],
+)
+def test_list_refuses_a_filter_that_it_does_not_offer(operator, address):
+    assert operator.get(f"/admin/{address}").status_code == 400
+
+
+@pytest.mark.parametrize("label", LISTS)
+def test_list_accepts_every_filter_and_order_that_it_links_to(label, operator, classroom, alice):
+    for number in range(2):
+        add_rows(classroom, alice, number)
+    address = reverse(f"admin:{label.replace('.', '_')}_changelist")
+
+    queries = set(map(html.unescape, re.findall(r'href="(\?[^"]+)"', operator.get(address).text)))
+
+    by_names = {frozenset(parse_qs(query[1:], keep_blank_values=True)): query for query in sorted(queries)}
+    assert [query for query in by_names.values() if operator.get(address + query).status_code != 200] == []
 
 
 @pytest.mark.parametrize(("action", "state"), [("resolve", "resolved"), ("dismiss", "dismissed")])
@@ -482,9 +513,9 @@ def test_search_with_a_nul_character_finds_nothing(operator):
         ("axes_accesslog", "attempt_time__year=9999", 400),
         ("axes_accesslog", f"attempt_time__year={10**30}", 400),
         ("axes_accesslog", f"attempt_time__year=2026&attempt_time__month={10**30}", 400),
-        ("usability_school", "created_at__year__in=2025,2026", 200),
-        ("usability_school", "created_at__year=0", 400),
-        ("usability_school", "created_at__iso_year__gte=99999", 400),
+        ("usability_backtest", "created_at__year=2026", 200),
+        ("usability_backtest", "created_at__year=0", 400),
+        ("usability_backtest", "created_at__iso_year__gte=99999", 400),
     ],
 )
 def test_list_filtered_by_a_date_out_of_range_is_400(operator, label, query, status):

@@ -341,6 +341,7 @@ class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
 @admin.register(Intervention)
 class InterventionAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_intervention"
+    lists_free_text = True
     list_display = ["at", "teacher", "kind", "student", "verdict", "note"]
     list_filter = [("kind", StepFilter), "at"]
     list_select_related = ["teacher", "alert"]

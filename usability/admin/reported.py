@@ -137,6 +137,7 @@ class UsabilityMetricAdmin(AccessLoggedAdmin, LargeTableAdmin):
 @admin.register(SatisfactionRating)
 class SatisfactionRatingAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_ratings"
+    lists_free_text = True
     list_display = ["created_at", "student_id", "app_name", "rating", "feedback_text", "classroom"]
     list_filter = [("rating", StepFilter), ("app_name", StepFilter), "created_at"]
     list_select_related = ["classroom"]
