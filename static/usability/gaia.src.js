@@ -9,7 +9,7 @@
 (() => {
   "use strict";
 
-  const VERSION = "1.1.2";
+  const VERSION = "1.2.0";
   const EVERY_S = 2; // how often rows are sealed into a batch
   const BEHIND_S = 30; // the same, while earlier batches are still queued
   const BATCH_ROWS = 50;
@@ -54,17 +54,19 @@
   let counts = {}; // by metric type, not yet turned into rows
   let place = {}; // the current item and skill
   let status;
+  let isHere = null; // whether the page was in front when last checked, in any run
 
   // Monotonic within a page, even if the system clock changes.
   const now = () => performance.timeOrigin + performance.now();
   // How far `now` is behind the system clock, the only one that pages share. On many devices `now` stops during sleep.
   const lag = () => Date.now() - now();
-  const newId = () => [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+  const newId = () => crypto.getRandomValues(new Uint32Array(3)).join("");
   const warn = (...words) => console.warn("GAIA:", ...words);
   const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
   const closest = (node, selector) => node?.closest?.(selector);
   // Seen from the document, the target of an event in a web component is the component. The path has the real one.
   const isWithin = (event, selector) => event.composedPath().some((node) => closest(node, selector));
+  const distance = (one, other) => Math.hypot(one.clientX - other.clientX, one.clientY - other.clientY);
 
   // ---- rows and batches
 
@@ -284,7 +286,7 @@
    */
   function beacon() {
     if (!run.secret) return;
-    const to = `${address("metrics")}?key=${encodeURIComponent(run.secret)}`;
+    const to = `${address("metrics")}?key=${run.secret}`; // keys and tokens need no escaping
     let chars = 0;
     for (const batch of queue) {
       const body = bodyOf(batch, run);
@@ -371,11 +373,12 @@
       if (event.key?.length === 1) count("keypress", 1);
       else if (event.key === "Backspace" || event.key === "Delete") count("backspace", 1);
     });
-    listen(document, "input", (event) => {
+    // An editor that uses EditContext has no input event, so its key is counted when it is released.
+    listen(document, "input keyup", (event) => {
       // WebKit finishes every composed character, such as é, by deleting its draft. That is not a correction.
-      if (!isUnnamed || isSecret(event) || !event.inputType || event.inputType === "deleteCompositionText") return;
+      if (!isUnnamed || isSecret(event) || event.inputType === "deleteCompositionText") return;
       isUnnamed = false; // count one key press, however many input events it causes
-      count(event.inputType.startsWith("delete") ? "backspace" : "keypress", 1);
+      count(/^delete/.test(event.inputType) ? "backspace" : "keypress", 1);
     });
   }
 
@@ -383,11 +386,12 @@
     let last = null;
     let scrolledAt = 0;
     let playedAt = 0;
-    listen(document, "mousemove", (event) => {
-      if (last) count("mouse_movement", Math.hypot(event.clientX - last.x, event.clientY - last.y));
-      last = { x: event.clientX, y: event.clientY };
+    // A finger moves from tap to tap. On a canvas that is often all there is to see, because games cancel the click.
+    listen(document, "pointermove pointerdown", (event) => {
+      if (last) count("mouse_movement", distance(event, last));
+      last = event;
     });
-    listen(document, "scroll", (event) => {
+    listen(document, "scroll wheel", (event) => { // a scroll event does not leave a shadow tree
       if (event.timeStamp - scrolledAt < 100) return;
       scrolledAt = event.timeStamp;
       count("scrolling", 1);
@@ -401,12 +405,14 @@
     });
   }
 
-  /** Return whether the clicked button is meant for repeated clicks. Its label is only matched, never kept or sent. */
-  function isStepper(target) {
-    const button = closest(target, BUTTONS);
-    if (!button) return false;
-    const said = ["aria-label", "title", "rel", "id", "class", "name"].map((name) => button.getAttribute(name) || "");
-    return [...said, button.textContent.slice(0, 24)].some((label) => REPEATED.test(label.trim()));
+  /**
+   * Return whether `node` is a button or web component that is meant for repeated clicks. Its label is only matched,
+   * never kept or sent.
+   */
+  function isStepper(node) {
+    if (!node.shadowRoot && !node.matches?.(BUTTONS)) return false;
+    const said = ["aria-label", "title", "rel", "id", "class", "name"].map((name) => node.getAttribute(name) || "");
+    return [...said, node.textContent.slice(0, 24)].some((label) => REPEATED.test(label.trim()));
   }
 
   function isSelecting(target) {
@@ -419,20 +425,27 @@
     let isRaging = false;
     let latest = null; // the last click, to which a script error is attributed
     const waiting = new Set(); // clicks that have had no visible effect yet
+    // The page is watched from the press on, because an on-screen keyboard, for one, has responded before the click.
+    let isWatching = false;
     const answered = () => {
+      isWatching = false;
       waiting.forEach((click) => clearTimeout(click.timer));
       waiting.clear();
       observer.disconnect();
     };
     const observer = new MutationObserver(answered);
+    const watch = () => {
+      isWatching = true;
+      observer.observe(document, { subtree: true, childList: true, attributes: true, characterData: true });
+    };
 
     function rage(event, target, where) {
       const at = event.timeStamp;
       const before = recent[recent.length - 1];
-      if (!before || at - before.at >= RAGE.ms) isRaging = false;
-      recent = recent.filter((one) => at - one.at < RAGE.ms && Math.hypot(one.x - event.clientX, one.y - event.clientY) < RAGE.px);
-      if (!event.detail || closest(target, FIELDS) || isStepper(target) || isSelecting(target)) return;
-      recent.push({ at, x: event.clientX, y: event.clientY });
+      if (!before || at - before.timeStamp >= RAGE.ms) isRaging = false;
+      recent = recent.filter((one) => at - one.timeStamp < RAGE.ms && distance(one, event) < RAGE.px);
+      if (!event.detail || isWithin(event, FIELDS) || event.composedPath().some(isStepper) || isSelecting(target)) return;
+      recent.push(event);
       if (recent.length < RAGE.clicks || isRaging) return;
       isRaging = true; // report once per burst
       watched("rage_click", 1, where);
@@ -441,10 +454,8 @@
     function dead(target, where, click) {
       if (closest(target, `${FIELDS},a[href],[disabled],[aria-disabled=true]`) || isSelecting(target)) return;
       waiting.add(click);
-      observer.observe(document, { subtree: true, childList: true, attributes: true, characterData: true });
       click.timer = setTimeout(() => {
         waiting.delete(click);
-        if (!waiting.size) observer.disconnect();
         watched("dead_click", 1, where);
       }, DEAD_MS);
     }
@@ -457,16 +468,17 @@
       watched("error_click", 1, latest.where);
     }
 
+    listen(document, "pointerdown keydown", watch);
     listen(document, "click", (event) => {
       if (event.button || !event.isTrusted) return;
       const target = event.target;
-      const of = (name) => (closest(target, `[data-gaia-${name}]`) || document.body).getAttribute(`data-gaia-${name}`) || undefined;
+      const of = (name) => closest(target, `[data-gaia-${name}]`)?.getAttribute(`data-gaia-${name}`) || undefined;
       const where = { element: of("element"), item: of("item") };
       count("click", 1);
       latest = { at: now(), where };
       rage(event, target, where);
-      // Changes inside a shadow tree cannot be observed from here, so a click in one is never judged dead.
-      if (event.composedPath()[0] === target) dead(target, where, latest);
+      // Changes inside a shadow tree cannot be observed from here, so a click in a web component is never judged dead.
+      if (isWatching && !event.composedPath().some((node) => node.shadowRoot)) dead(target, where, latest);
     });
     listen(document, "scroll", () => { recent = []; }); // paging through a list by its arrow is not rage clicking
     listen(document, "scroll submit play", answered);
@@ -480,7 +492,6 @@
 
   /** Report when the student leaves the page or returns. Return a function that checks for a return. */
   function listenToAttention() {
-    let isHere = null;
     let wasHere; // a frame is in front without the focus until the student first clicks in it
     let coming;
     const look = () => {
@@ -572,6 +583,10 @@
   /** Stop tracking: remove the listeners, and hand the queued batches to the browser for delivery. */
   function stop() {
     if (!run) return;
+    // Without a blur, a student who signs out would seem to sit idle. The next run's focus is a return, and follows it.
+    fold();
+    watched("blur", 1);
+    isHere = false;
     leave();
     run.ending.abort();
     clearInterval(run.timer);
@@ -635,9 +650,9 @@
     return hurry();
   }
 
-  globalThis.GAIA = Object.freeze({
+  globalThis.GAIA = {
     version: VERSION, init, stop, item, attempt, hint, track, helpPlease, rate,
     flush: () => { if (run) { fold(); seal(); hurry(); } },
     status: () => ({ ...status, queued: queue.length }),
-  });
+  };
 })();

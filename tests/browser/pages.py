@@ -40,7 +40,8 @@ PAGE = (
   <button id="labelled" aria-label="Previous page">p</button> <input id="number" type="number">
   <button id="again" data-gaia-expect-repeat>Play C</button> <a id="link" href="#there">There</a></p>
   <p data-gaia-off><button id="unwatched">Private</button><input id="private"></p>
-  <button id="late">Think</button> <ul id="list"></ul>
+  <button id="late">Think</button> <button id="key">7</button> <ul id="list"></ul>
+  <p id="widget"><b id="slotted">Turn over</b></p> <p id="wrapped">+</p>
 </main>"""
     + "<p>.</p>" * 100
     + "</html>"
@@ -50,6 +51,13 @@ SCRIPT = """
 const on = (id, heard) => document.getElementById(id).addEventListener("click", heard);
 on("works", () => document.getElementById("list").append(document.createElement("li")));
 on("late", () => setTimeout(() => document.getElementById("list").append(document.createElement("li")), 1500));
+const key = document.getElementById("key");
+key.addEventListener("pointerdown", () => key.classList.toggle("pressed"));
+const widget = document.getElementById("widget").attachShadow({ mode: "open" });
+widget.innerHTML = `<slot></slot> <button id="inner-nothing">Check</button> <button id="inner-plus">+</button>
+  <button id="inner-again" data-gaia-expect-repeat>Play C</button> <canvas id="inner-game" width="40" height="20"></canvas>`;
+on("slotted", () => widget.append("!"));
+document.getElementById("wrapped").attachShadow({ mode: "open" }).innerHTML = "<button><slot></slot></button>";
 on("fails", () => { throw new Error("it broke"); });
 on("rejects", () => { Promise.reject(new Error("it broke")); });
 on("selects", () => getSelection().selectAllChildren(document.getElementById("text")));

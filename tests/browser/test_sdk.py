@@ -128,6 +128,17 @@ def test_es_module_exports_the_global_sdk_object(app: AppSite, context: BrowserC
     assert same is True
 
 
+def test_type_declarations_name_every_export_and_detail() -> None:
+    module, types, source = (
+        (FOLDER / name).read_text() for name in ("gaia.mjs", "gaia.d.mts", "gaia.src.js")
+    )
+    (exported,) = re.findall(r"export const \{ (.*) \}", module)
+    (details,) = re.findall(r"interface Details \{(.*?)\}", types, re.DOTALL)
+
+    assert set(re.findall(r"export (?:function|const) (\w+)", types)) == set(exported.split(", "))
+    assert re.findall(r"(\w+)\?:", details) == re.findall(r"(\w+): is(?:Id|Flag|Number)", source)
+
+
 @pytest.mark.parametrize(
     ("options", "named"),
     [
@@ -273,6 +284,23 @@ def test_composed_character_counts_as_two_keys_and_no_correction(
     comes_to(app, student, {"keypress": 2, "backspace": 0})
 
 
+def test_on_screen_key_without_an_input_event_is_counted_once(app: AppSite, context: BrowserContext) -> None:
+    """An editor that uses EditContext, such as CodeMirror on Android, gets no input events."""
+    student = pupil()
+    page = app.open(context, student)
+
+    page.locator("#answer").evaluate(
+        """(field) => {
+          for (const type of ["keydown", "keyup", "keydown", "input", "keyup"]) {
+            field.dispatchEvent(new KeyboardEvent(type, { key: "Unidentified" }));
+          }
+        }"""
+    )
+    settled(page)
+
+    assert app.stored(student)["keypress"] == 2
+
+
 def test_ten_thousand_keystrokes_are_batched_into_few_requests(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
@@ -322,6 +350,34 @@ def test_mouse_movement_is_sent_as_distance_and_scrolling_as_a_count(
     found = app.stored(student)
     assert 400 <= found["mouse_movement"] <= 900
     assert 1 <= found["scrolling"] <= 20
+
+
+def test_taps_on_a_game_that_cancels_their_clicks_count_as_movement(app: AppSite, chromium: Browser) -> None:
+    student = pupil()
+    with chromium.new_context(has_touch=True) as tablet:
+        page = app.open(tablet, student)
+        page.evaluate("addEventListener('touchstart', (event) => event.preventDefault(), { passive: false })")
+
+        page.touchscreen.tap(100, 400)
+        settled(page)
+        before = app.stored(student).get(
+            "mouse_movement", 0
+        )  # from where the browser believes the mouse to be
+
+        page.touchscreen.tap(130, 440)
+
+        comes_to(app, student, {"mouse_movement": before + 50, "click": 0})
+
+
+def test_wheel_over_a_web_component_counts_as_scrolling(app: AppSite, context: BrowserContext) -> None:
+    student = pupil()
+    page = app.open(context, student)
+    page.locator("#inner-nothing").hover()
+    page.evaluate("addEventListener('wheel', (event) => event.preventDefault(), { passive: false })")
+
+    page.mouse.wheel(0, 100)
+
+    comes_to(app, student, {"scrolling": 1})
 
 
 def test_app_events_are_stored_with_valid_known_metadata_only(app: AppSite, context: BrowserContext) -> None:
@@ -486,11 +542,19 @@ RAGE: dict[str, tuple[Act, int]] = {
     "a field being selected": (selecting("#answer"), 0),
     "where repeating is expected": (clicks("#again", 5), 0),
     "where nothing is watched": (clicks("#unwatched", 5), 0),
+    "a button in a web component": (clicks("#inner-nothing", 3), 1),
+    "plus in a web component": (clicks("#inner-plus", 3), 0),
+    "a web component that is labelled plus": (clicks("#wrapped button", 3), 0),
+    "a canvas in a web component": (clicks("#inner-game", 3), 0),
+    "where a web component expects repeating": (clicks("#inner-again", 3), 0),
 }
 DEAD: dict[str, tuple[Act, int]] = {
     "nothing happens": (clicks("#nothing", 1), 1),
     "the page changes": (clicks("#works", 1), 0),
     "the page changes late": (clicks("#late", 1), 0),
+    "the page changes on the press, before the click": (clicks("#key", 1), 0),
+    "nothing happens on Enter": (lambda page: page.locator("#nothing").press("Enter"), 1),
+    "a web component changes for its slotted content": (clicks("#slotted", 1), 0),
     "the page scrolls": (clicks("#scrolls", 1), 0),
     "text is selected": (clicks("#selects", 1), 0),
     "text is selected by the click itself": (selecting("#text"), 0),
@@ -625,7 +689,7 @@ def test_batch_id_begins_with_the_minute(app: AppSite, context: BrowserContext) 
         page.evaluate("GAIA.hint()")
 
     batch_id = (sent.value.post_data_json or {})["batch_id"]
-    assert first_minute <= int(batch_id[:-32]) <= time.time() // 60
+    assert first_minute <= int(batch_id[:8]) <= time.time() // 60
 
 
 def test_hidden_tab_sends_its_metrics_immediately(app: AppSite, context: BrowserContext) -> None:
@@ -1077,6 +1141,30 @@ def test_stop_sends_pending_metrics_and_ends_tracking(app: AppSite, context: Bro
     assert page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush(); GAIA.status().queued") == 0
 
     comes_to(app, student, {"keypress": 3, "answer": 0})
+
+
+def test_stop_reports_that_the_student_has_left_and_the_next_init_a_later_return(
+    app: AppSite, context: BrowserContext
+) -> None:
+    """Without the blur, a student who has signed out would be reported as idle."""
+    student = pupil()
+    page = app.open(context, student)
+    settled(page)
+    seen = posts(page)
+
+    page.evaluate(
+        """(options) => {
+          document.body.dispatchEvent(new KeyboardEvent("keydown", { key: "e" }));
+          GAIA.stop();
+          GAIA.init(options);
+          GAIA.hint();
+        }""",
+        app.options(student, token=app.token(student)),
+    )
+    comes_to(app, student, {"focus": 2})
+    settled(page)
+
+    assert metric_types(seen) == ["keypress", "blur", "hint", "focus"]
 
 
 # ---------------------------------------------------------------- help and ratings
