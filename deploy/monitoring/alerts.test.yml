@@ -202,6 +202,14 @@ tests:
           - {labels: '{alertname="GaiaDetectionBehind"}', value: 1}
           - {labels: '{alertname="GaiaAlertsLate"}', value: 1}
 
+  - name: two alerts of a small school are late
+    interval: 1m
+    input_series:
+      - {series: 'gaia_detection_delay_seconds_count{job="gaia-worker"}', values: 0+2x40}
+      - {series: 'gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}', values: 0+2x9 19+2x6 32+2x23}
+    alert_rule_test:
+      - {alertname: GaiaAlertsLate, eval_time: 25m}
+
   - name: an hourly job fails once, and later permanently
     interval: 1m
     input_series:

@@ -132,7 +132,9 @@ groups:
         expr: >-
           sum(rate(gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}[10m]))
           / sum(rate(gaia_detection_delay_seconds_count{job="gaia-worker"}[10m])) < 0.99
-        for: 15m # longer than the window, so that a single late alert does not fire this
+          and sum(increase(gaia_detection_delay_seconds_count{job="gaia-worker"}[10m]))
+          - sum(increase(gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}[10m])) >= 3
+        for: 15m # longer than the window, so that a single burst of late alerts does not fire this
         labels: {severity: critical}
         annotations: {summary: More than 1 % of the teachers' alerts take longer than 2 s.}
       - alert: GaiaStreamDown

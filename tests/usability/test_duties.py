@@ -2,12 +2,12 @@
 
 import datetime as dt
 import itertools
-import threading
 import time
 import uuid
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import psycopg
 import pytest
@@ -56,7 +56,6 @@ from usability.storage.partitions import existing_days, partition_name
 from usability.stream_partition import PARTITIONS, partition_of_classroom
 from usability.worker import ownership
 from usability.worker.duties import (
-    BATCH_IDS_KEPT,
     CLASSES_A_STEP,
     SNAPSHOTS_EVERY,
     Duties,
@@ -65,14 +64,6 @@ from usability.worker.duties import (
 )
 
 pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
-
-
-class UntilItRests(threading.Event):
-    """A stop event that ends a loop at its first wait."""
-
-    def wait(self, timeout: float | None = None) -> bool:
-        self.set()
-        return True
 
 
 def all_turns(duties, room, now, *, held):
@@ -451,48 +442,82 @@ def test_expired_batch_ids_are_deleted_in_successive_batches(db, monkeypatch):
     assert [batch.batch_id for batch in IngestBatch.objects.all()] == ["new"]
 
 
-def test_upkeep_only_worker_does_not_chase_batch_ids_that_expire_meanwhile(db, monkeypatch):
-    """In a busy hour more ids expire during every pass, so the loop would never get to the partitions."""
+@pytest.fixture
+def undroppable_day(db) -> None:
+    """Make three days of metrics expire, with a view that depends on the first."""
+    if not partitions.is_native():
+        pytest.skip("a hypertable drops its days by itself")
+    days = partitions.create_days([timezone.now().date() - dt.timedelta(days=n) for n in (100, 101, 102)])
+    with connection.cursor() as cursor:
+        cursor.execute(f"CREATE VIEW report AS TABLE {partitions.partition_name(days[0])}")
+
+
+@pytest.fixture
+def run_upkeep_only_worker(settings, monkeypatch) -> Callable[[], None]:
+    """Return a function that gives each duty of a worker without detection a turn, in this thread."""
+    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False, metrics_addr=None)
+    run_in_threads = AsyncMock()
+    monkeypatch.setattr(usability_worker, "_run_in_threads", run_in_threads)
+    monkeypatch.setattr(
+        usability_worker.connections, "close_all", Mock()
+    )  # that would end the test's transaction
+
+    def run() -> None:
+        call_command("usability_worker")
+        (loop,) = run_in_threads.call_args.args
+        loop(Mock(is_set=Mock(side_effect=[False] * 10 + [True])))
+
+    return run
+
+
+def test_day_that_cannot_be_dropped_fails_upkeep_but_keeps_nothing_else(undroppable_day, caplog):
     now = timezone.now()
-    for seconds in (-1, 1, 2, 3):
-        grows_old_at = now + dt.timedelta(seconds=seconds)
-        IngestBatch.objects.create(
-            scope="s", batch_id=str(seconds), fingerprint=b"", received_at=grows_old_at - BATCH_IDS_KEPT
-        )
-    looks = itertools.count()
-    monkeypatch.setattr(timezone, "now", lambda: now + dt.timedelta(seconds=next(looks)))
+    Student.objects.ensure({"gone": APP})
+    Student.objects.update(created_at=now - dt.timedelta(days=800))
 
-    usability_worker._run_upkeep(UntilItRests())
+    with pytest.raises(DatabaseError, match="other objects depend on it"):
+        upkeep(now)
 
-    assert {batch.batch_id for batch in IngestBatch.objects.all()} == {"1", "2", "3"}
+    expired = [day for day in partitions.existing_days() if day < partitions.oldest_kept(now.date())]
+    assert expired == [now.date() - dt.timedelta(days=102)]
+    assert not Student.objects.exists()
+    assert ["view report" in one.reason for one in caplog.records if one.msg == "day_not_dropped"] == [True]
 
 
-def test_upkeep_only_worker_expires_stale_alerts(raised, monkeypatch):
+def test_upkeep_only_worker_reports_a_failing_duty_and_does_the_others(
+    undroppable_day, run_upkeep_only_worker
+):
+    StudentAccess.objects.create(
+        student_id="s-1", action="export", at=timezone.now() - dt.timedelta(days=800)
+    )
+
+    run_upkeep_only_worker()
+
+    assert REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "upkeep"}) == 1
+    assert not StudentAccess.objects.exists()
+
+
+def test_upkeep_only_worker_expires_stale_alerts(raised, run_upkeep_only_worker, monkeypatch):
     alert = raised()
     tomorrow = timezone.now() + dt.timedelta(days=1)
     monkeypatch.setattr(timezone, "now", lambda: tomorrow)
 
-    usability_worker._run_upkeep(UntilItRests())
+    run_upkeep_only_worker()
 
     alert.refresh_from_db()
     assert alert.state == "expired"
 
 
-def test_upkeep_only_worker_counts_a_late_metric_into_its_hour(room, settings, monkeypatch):
+def test_upkeep_only_worker_counts_a_late_metric_into_its_hour(room, run_upkeep_only_worker):
     if hours.is_aggregate():
         pytest.skip("TimescaleDB counts by itself")
-    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False, metrics_addr=None)
     now = timezone.now()
     MetricHoursMark.objects.create(counted_until=now - dt.timedelta(minutes=10), step_s=3_600)
     lesson = Lesson(room, now - dt.timedelta(hours=3))
     lesson.does(0, "p1", "answer", delay_s=175 * 60)
     lesson.store()
-    run_in_threads = AsyncMock()
-    monkeypatch.setattr(usability_worker, "_run_in_threads", run_in_threads)
 
-    call_command("usability_worker")
-    for loop in run_in_threads.call_args.args:
-        loop(UntilItRests())
+    run_upkeep_only_worker()
 
     assert activity.totals_of(["p1"], since=now - dt.timedelta(hours=6), until=now).attempts == 1
 

@@ -8,11 +8,13 @@ it.
 """
 
 import datetime as dt
-from itertools import takewhile
+import logging
 
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, OperationalError, connection, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from psycopg.errors import CheckViolation
+from psycopg.errors import CheckViolation, DeadlockDetected, LockNotAvailable
+
+log = logging.getLogger("gaia.detection")
 
 TABLE = "usability_metrics"
 
@@ -128,25 +130,36 @@ def drop_expired(today: dt.date, *, keep_days: int = RETENTION_DAYS) -> list[dt.
     """Drop the days that ended more than `keep_days` ago, and return them.
 
     This also handles a hypertable, which may have no retention policy. If a long query holds a lock on the
-    table, the remaining days are left for the next call.
+    table, the remaining days are left for the next call. If a day cannot be dropped for another reason, such as
+    a view that depends on it, the later days still are, and its django.db.DatabaseError is raised at the end.
     """
     kept = oldest_kept(today, keep_days)
-    expired = [day for day in existing_days() if day < kept]
-    return list(takewhile(lambda day: _drop_day(day, kept), expired))
+    dropped, failure = [], None
+    for day in (day for day in existing_days() if day < kept):
+        try:
+            _drop_day(day, kept)
+        except DatabaseError as error:
+            log.warning("day_not_dropped", extra={"day": str(day), "reason": str(error)})
+            if isinstance(error.__cause__, LockNotAvailable | DeadlockDetected):
+                break
+            if isinstance(error, OperationalError):  # the server is away, and each day would wait for it
+                raise
+            failure = failure or error
+        else:
+            dropped.append(day)
+    if failure:
+        raise failure
+    return dropped
 
 
-def _drop_day(day: dt.date, kept: dt.date) -> bool:
-    try:
-        with transaction.atomic(), connection.cursor() as cursor:
-            cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DROP_LOCK_TIMEOUT])
-            if is_native():
-                cursor.execute(f"DROP TABLE IF EXISTS {partition_name(day)}")
-            else:  # a chunk may span more than its first day, and can only be dropped whole
-                end = dt.datetime.combine(kept, dt.time(), tzinfo=dt.UTC)
-                cursor.execute(f"SELECT drop_chunks('{TABLE}', older_than => %s::timestamptz)", [end])
-    except DatabaseError:
-        return False
-    return True
+def _drop_day(day: dt.date, kept: dt.date) -> None:
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DROP_LOCK_TIMEOUT])
+        if is_native():
+            cursor.execute(f"DROP TABLE IF EXISTS {partition_name(day)}")
+        else:  # a chunk may span more than its first day, and can only be dropped whole
+            end = dt.datetime.combine(kept, dt.time(), tzinfo=dt.UTC)
+            cursor.execute(f"SELECT drop_chunks('{TABLE}', older_than => %s::timestamptz)", [end])
 
 
 def summarise_new_pages() -> int:

@@ -102,10 +102,12 @@ LOGINS_KEPT = dt.timedelta(days=90)
 class Duties:
     """The scheduler of a worker's duties.
 
-    Each call runs one step of one duty, so that a long duty starves no other.
+    Each call runs one step of one duty, so that a long duty starves no other. Unless it `is_detecting`, it has
+    only the duties that metrics and retention need.
     """
 
-    def __init__(self, started_at: dt.datetime) -> None:
+    def __init__(self, started_at: dt.datetime, *, is_detecting: bool = True) -> None:
+        self._is_detecting = is_detecting
         long_ago = started_at - dt.timedelta(days=1)
         self._done_at: defaultdict[str, dt.datetime] = defaultdict(lambda: long_ago)
         self._backtest_process = BackTestProcess()
@@ -132,16 +134,18 @@ class Duties:
             every = dt.timedelta() if self._left.get("snapshots") else SNAPSHOTS_EVERY
             duties["snapshots"] = (every, lambda: self._take_snapshots(classroom_ids, now))
         if FIRST in held:
-            every = dt.timedelta() if self._left.get("effects") else EFFECTS_EVERY
-            duties["effects"] = (every, lambda: self._measure_effects(now))
+            # Only a closed alert is ever deleted, and its student's name only after that.
             duties["expiry"] = (EXPIRY_EVERY, lambda: expire_alerts(now=now))
-            duties["hands"] = (HANDS_EVERY, lambda: pass_on_hands(now=now))
             duties["upkeep"] = (UPKEEP_EVERY, lambda: upkeep(now))
             every = OLD_ROWS_EVERY if self._has_old_rows else UPKEEP_EVERY
             duties["old rows"] = (every, lambda: self._forget_old_rows(now))
             every = BATCH_IDS_BEHIND_EVERY if self._has_old_batch_ids else BATCH_IDS_EVERY
             duties["batch ids"] = (every, lambda: self._forget_batch_ids(now))
             duties["hours"] = (HOURS_EVERY, lambda: count_hours(now))
+        if FIRST in held and self._is_detecting:
+            every = dt.timedelta() if self._left.get("effects") else EFFECTS_EVERY
+            duties["effects"] = (every, lambda: self._measure_effects(now))
+            duties["hands"] = (HANDS_EVERY, lambda: pass_on_hands(now=now))
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (
                 BACK_TESTS_EVERY,
@@ -287,8 +291,11 @@ def upkeep(now: dt.datetime) -> int:
     changed = len(partitions.ensure_partitions(today))
     if not is_clock_trusted(now):
         return changed
-    changed += len(partitions.drop_expired(today))
-    return changed + hours.drop_expired() + erase_gone(since=now - CONCLUSIONS_KEPT) + queue.forget_old(now)
+    try:
+        changed += len(partitions.drop_expired(today))
+    finally:  # a day that cannot be dropped must not keep the rest
+        changed += hours.drop_expired() + erase_gone(since=now - CONCLUSIONS_KEPT) + queue.forget_old(now)
+    return changed
 
 
 def forget_old_rows(now: dt.datetime) -> bool:

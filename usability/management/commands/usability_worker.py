@@ -20,17 +20,7 @@ from django.utils import timezone
 
 from gaia_site import monitor
 from gaia_site.runtime import tune_gc
-from usability.services.alerts import expire_alerts
-from usability.worker.duties import (
-    HOURS_EVERY,
-    SNAPSHOTS_FOR_S,
-    UPKEEP_EVERY,
-    Duties,
-    count_hours,
-    forget_batch_ids,
-    forget_old_rows,
-    upkeep,
-)
+from usability.worker.duties import FIRST, SNAPSHOTS_FOR_S, Duties
 from usability.worker.loop import Worker
 
 log = logging.getLogger("gaia.detection")
@@ -56,20 +46,20 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
+        name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
+        duties = monitor.Watchdog("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
         if not settings.GAIA.frustration_detection_enabled:
             self.stdout.write(
                 "FRUSTRATION_DETECTION_ENABLED is off: nothing is detected. This worker only maintains the daily"
                 " partitions and the hourly rollup, and cleans up old data."
             )
-            monitor.serve(settings.GAIA.metrics_addr)
-            asyncio.run(_run_in_threads(_run_upkeep, _run_rollup))
+            monitor.serve(settings.GAIA.metrics_addr, duties)
+            asyncio.run(_run_in_threads(partial(_run_upkeep, name, duties)))
             return
-        name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
         sweeper = ThreadPoolExecutor(1, "sweep")
         worker = Worker(name, redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
         tune_gc()
         detection = monitor.Watchdog("detection")
-        duties = monitor.Watchdog("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
         monitor.serve(settings.GAIA.metrics_addr, detection, duties)
         asyncio.run(
             _run_in_threads(partial(_run_detection, worker, detection), partial(_run_duties, worker, duties))
@@ -98,39 +88,14 @@ async def _run_in_threads(*loops: Callable[[threading.Event], None]) -> None:
             raise failure
 
 
-def _run_upkeep(stopping: threading.Event) -> None:
-    """Run the maintenance that is needed even while detection is disabled.
+def _run_upkeep(name: str, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
+    """Run the duties that are needed even while detection is disabled. Nobody owns a partition then."""
+    duties = Duties(timezone.now(), is_detecting=False)
 
-    Ingest continues, so future partitions must still be created. Open alerts must still expire too, because
-    only a closed alert is ever deleted, and its student's name only after that.
-    """
-    while not stopping.is_set():
-        rest_s = UPKEEP_EVERY.total_seconds()
-        try:
-            now = timezone.now()
-            upkeep(now)
-            # Nothing waits for this process, so it can delete until it is done. `now` stays fixed so that the
-            # loop ends: rows that expire meanwhile wait for the next round.
-            while not stopping.is_set() and (
-                expire_alerts(now=now) or forget_batch_ids(now) or forget_old_rows(now)
-            ):
-                pass
-        except DatabaseError as error:
-            log.warning("upkeep_waits_for_database", extra={"error": type(error).__name__})
-            connections.close_all()
-            rest_s = RETRY_S
-        stopping.wait(rest_s)
+    def step() -> bool:
+        return duties.step(held=[FIRST], classroom_ids=[], now=timezone.now())
 
-
-def _run_rollup(stopping: threading.Event) -> None:
-    """Advance the hourly rollup while detection is disabled, because class statistics still read it."""
-    while not stopping.is_set():
-        try:
-            count_hours(timezone.now())
-        except DatabaseError as error:
-            log.warning("upkeep_waits_for_database", extra={"error": type(error).__name__})
-            connections.close_all()
-        stopping.wait(HOURS_EVERY.total_seconds())
+    _repeat(step, name, watchdog, stopping, rest_s=DUTIES_REST_S)
 
 
 def _run_detection(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
