@@ -55,7 +55,7 @@ class Command(BaseCommand):
             type=float,
             default=1.0,
             metavar="FACTOR",
-            help="playback speed; 10 is ten times as fast as recorded (default: 1)",
+            help="playback speed; 10 is ten times as fast as recorded, to the detectors too (default: 1)",
         )
         parser.add_argument(
             "--import",
