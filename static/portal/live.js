@@ -66,6 +66,7 @@ let lastAnnounced = 0;
 const chimedAt = new Map(); // by card: when its request for help last chimed
 const pendingHighlights = new Set(); // announced cards that cannot be highlighted until the list unfreezes
 let listPointerType = null; // the type of the pointer that is over the list, or that touched it last
+let isFingerDown = false;
 let movedAt = 0; // when a finger, the mouse or a key was last used
 const tapped = []; // the cards whose taps no picture shows yet: the only ones that update while the list is frozen
 let lastPress = { card: null, at: -Infinity }; // the last press that a double tap could repeat, with its event timeStamp
@@ -164,8 +165,9 @@ async function refresh(isRoutine = false) {
   }
 }
 
-// A mouse fires an event when it leaves the list. A finger does not, so a touch expires instead.
-const isTouched = () => listPointerType === "mouse" || (listPointerType !== null && since(movedAt) < TAPPED_MS);
+// A mouse fires an event when it leaves the list. A finger does not, so a touch expires once it has ended.
+const isTouched = () => listPointerType === "mouse"
+  || (listPointerType !== null && (isFingerDown || since(movedAt) < TAPPED_MS));
 // Only keyboard focus freezes the list, because a clicked button keeps the focus after the pointer has left.
 const frozen = () => since(movedAt) < INACTIVE_MS && (isTouched() || document.activeElement === pill
   || document.querySelector("#signals :focus-visible, #signals details[open]") !== null);
@@ -457,11 +459,21 @@ document.addEventListener("focusout", () => setTimeout(releaseIfUnfrozen, 0));
 for (const kind of ["pointermove", "pointerdown", "keydown", "focusin"]) {
   document.addEventListener(kind, () => { movedAt = Date.now(); }, { capture: true, passive: true });
 }
+// A finger that scrolls fires no pointer events. Its touch events go to where it began, even if that has left the page.
+document.addEventListener("touchstart", (event) => {
+  noteFingers(event);
+  for (const kind of ["touchmove", "touchend", "touchcancel"]) event.target.addEventListener(kind, noteFingers, { passive: true });
+}, { capture: true, passive: true });
 pill.addEventListener("click", (event) => {
   if (heldPicture) release(heldPicture);
   // Pressed by keyboard, and the pill that had the focus is now hidden.
   if (event.detail === 0) document.querySelector("#signals [data-card]")?.focus();
 });
+
+function noteFingers(event) {
+  isFingerDown = event.touches.length > 0;
+  movedAt = Date.now();
+}
 
 function releaseIfUnfrozen() {
   if (heldPicture && !frozen()) show(heldPicture, [], []);

@@ -6,11 +6,13 @@ const TOAST_MS = 10000;
 const STEP_MS = 250;
 const DOUBLE_TAP_MS = 500; // two taps this close together count as one
 const DOUBLE_TAP_PX = 30;
+const LATE_TAP_MS = 700; // a tap this soon after a toast has expired was aimed at the toast
 // On a touch screen an element stays hovered until the next tap, so hovering does not count there.
 const PAUSED_SELECTOR = matchMedia("(hover: hover)").matches ? ":hover, :focus-within" : ":focus-within";
 
 const toasts = document.getElementById("toasts");
 let lastTap = { at: -Infinity };
+let lastExpired = { at: -Infinity };
 
 // Ignore the second tap of a double tap if either is on a toast. The first may bring up an undo button under the finger,
 // or be on one and uncover another student's button.
@@ -20,6 +22,14 @@ document.addEventListener("click", (event) => {
   const isSecond = tap.at - lastTap.at < DOUBLE_TAP_MS && Math.hypot(tap.x - lastTap.x, tap.y - lastTap.y) < DOUBLE_TAP_PX;
   if (isSecond && (tap.isOnToast || lastTap.isOnToast)) { event.preventDefault(); event.stopPropagation(); }
   else lastTap = tap;
+}, { capture: true });
+
+// Ignore a tap that comes too late for a toast's undo button. It would hit another student's button behind it.
+document.addEventListener("click", (event) => {
+  if (event.detail === 0 || event.timeStamp - lastExpired.at >= LATE_TAP_MS) return;
+  const { left, right, top, bottom } = lastExpired.box;
+  const isThere = left <= event.clientX && event.clientX <= right && top <= event.clientY && event.clientY <= bottom;
+  if (isThere) { event.preventDefault(); event.stopPropagation(); }
 }, { capture: true });
 
 // Listen on the document. The card that sent a request may be gone when it ends, and htmx then fires its events there.
@@ -71,6 +81,7 @@ function expire(toast) {
     left -= STEP_MS;
     if (left > 0) return;
     clearInterval(clock);
+    if (toast.isConnected) lastExpired = { at: performance.now(), box: toast.getBoundingClientRect() };
     toast.remove();
   }, STEP_MS);
 }

@@ -371,6 +371,30 @@ def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live:
     assert live.evaluate("taps") == 1
 
 
+@pytest.mark.parametrize(("after_s", "taps"), [(0.1, 0), (0.9, 1)])
+def test_tap_that_just_misses_an_expiring_toast_does_not_hit_the_button_behind_it(
+    live: Page, after_s: float, taps: int
+) -> None:
+    live.route("**/fragment/", lambda picture: picture.fulfill(status=204))
+    live.evaluate(
+        """window.taps = 0; addEventListener("htmx:before:request", () => { taps += 1; });
+        new MutationObserver(() => { window.changedAt = performance.timeOrigin + performance.now(); })
+          .observe(toasts, { childList: true })"""
+    )
+    live.locator("#rest button").first.dispatch_event("click")
+    box = live.get_by_role("button", name="Undo").bounding_box()
+    live.locator("#rest button").nth(1).evaluate(
+        f"(one) => scrollBy(0, one.getBoundingClientRect().y - {box['y']})"
+    )
+    expect(live.locator(".toast")).to_have_count(0, timeout=20_000)
+    x, y = box["x"] + box["width"] - 10, box["y"] + 20
+    assert live.evaluate("([x, y]) => document.elementFromPoint(x, y).matches('#rest button')", [x, y])
+
+    click_in_time(live, x, y, times=1, apart_ms=0, began_s=live.evaluate("changedAt") / 1000 + after_s)
+
+    assert live.evaluate("taps") == 1 + taps
+
+
 @pytest.mark.parametrize(("row", "after_s", "taps"), [(5, 0.1, 0), (5, 0.6, 1), (1, 0.1, 1)])
 def test_i_helped_ignores_a_tap_only_if_its_row_has_just_moved(
     live: Page, demo: Demo, row: int, after_s: float, taps: int
@@ -446,6 +470,43 @@ def test_touch_freezes_the_list_only_briefly(chromium: Browser, demo: Demo) -> N
         page.evaluate("now += 2500")
 
         expect(page.locator("#signals")).to_contain_text("Asked for help")
+
+
+@pytest.mark.parametrize("moved_px", [0, 60], ids=["resting", "scrolling"])
+def test_list_stays_frozen_until_the_finger_lifts(chromium: Browser, demo: Demo, moved_px: int) -> None:
+    with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
+        page = opened(signed_in(context, demo, "teacher"), demo)
+        page.evaluate("window.now = Date.now(); Date.now = () => now")
+        box, browser = page.locator("#signals").bounding_box(), context.new_cdp_session(page)
+        for kind, up_px in [("touchStart", 0), ("touchMove", moved_px)]:
+            finger = {"x": box["x"] + 20, "y": box["y"] + 20 - up_px}
+            browser.send("Input.dispatchTouchEvent", {"type": kind, "touchPoints": [finger]})
+        demo.asks_for_help(demo.student_ids[0])
+        expect(page.locator("#updates")).to_be_visible()
+
+        page.evaluate("now += 2500; releaseIfUnfrozen()")
+        expect(page.locator("#signals")).not_to_contain_text("Asked for help")
+
+        browser.send("Input.dispatchTouchEvent", {"type": "touchEnd", "touchPoints": []})
+        until(page, "!isFingerDown")
+        page.evaluate("now += 2500")
+        expect(page.locator("#signals")).to_contain_text("Asked for help")
+
+
+def test_pages_fit_a_phone_with_text_at_twice_its_size(live: Page, demo: Demo) -> None:
+    """A page that is wider than the screen also moves the toasts, with their undo button, below its edge."""
+    pupil = demo.student_ids[0]
+    asking(live, demo, pupil)
+    demo.answers(demo.student_ids[1], [0] * 7)
+    expect(live.get_by_role("button", name="Snooze")).to_be_visible(timeout=40_000)
+    live.set_viewport_size({"width": 390, "height": 844})
+    browser = live.context.new_cdp_session(live)
+
+    for path in ("", f"students/{pupil}/", "trends/", "settings/"):
+        live.goto(demo.live_path + path)
+        browser.send("Page.setFontSizes", {"fontSizes": {"standard": 32}})
+        until(live, "getComputedStyle(document.documentElement).fontSize === '32px'")
+        assert live.evaluate("document.documentElement.scrollWidth") == 390, path
 
 
 def test_live_page_works_without_abort_signal_timeout_as_in_safari_15(teacher: Page, demo: Demo) -> None:
