@@ -18,6 +18,9 @@ CLAIMS_WAITING = Gauge("gaia_node_claims_waiting", "Claims that wait for a task"
 LOCKS_WAITING = Gauge("gaia_node_locks_waiting", "Lock requests that wait for their turn")
 THROTTLED_SECONDS = Counter("gaia_node_braked_seconds_total", "Time that claims waited for the projection")
 REQUESTS_REFUSED = Counter("gaia_node_requests_refused_total", "Requests not carried out", ["reason"])
+DUTY_FAILING = Gauge(
+    "gaia_node_duty_failing", "Whether the last step of a duty of this node failed", ["duty"]
+)
 READY = Gauge("gaia_node_ready", "1 while this node's /readyz returns 200, 0 otherwise")
 
 RAFT_TERM = Gauge("gaia_raft_term", "The term this node is in")

@@ -37,6 +37,7 @@ from coordination.node.duties.schedule import ScheduleDuty
 from coordination.node.founding import would_split_cluster
 from coordination.node.http import SHUTDOWN_S, NodeInterface, serve
 from coordination.node.membership import members_of
+from coordination.node.meters import DUTY_FAILING
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Listener, Replica
 from coordination.node.waiters import WaitingClaims, WaitingLocks, freed_by
@@ -256,16 +257,18 @@ class Node:
 
     def _repeat(self, name: str, step: Callable[[], bool], pause: Callable[[], object]) -> None:
         """Call `step` until the node stops, retrying transient errors (no leader, no database) with backoff."""
-        back_off_s = 0.05
+        back_off_s, failing = 0.05, DUTY_FAILING.labels(name)
         try:
             while not self._stopping.is_set():
                 try:
                     has_more = step()
+                    failing.set(0)
                     release_connection_if_needed()
                     if not has_more:
                         pause()
                     back_off_s = 0.05
                 except (CoordinationError, DatabaseError) as error:
+                    failing.set(1)
                     # A connection that PostgreSQL has terminated stays broken until we close it.
                     connections.close_all()
                     log.warning(

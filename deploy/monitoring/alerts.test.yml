@@ -222,6 +222,18 @@ tests:
           - exp_labels: {severity: warning, job: gaia-worker, instance: d, duty: upkeep}
             exp_annotations: {summary: The background job upkeep keeps failing on the worker at d.}
 
+  - name: a node's job fails during a short outage, and later permanently
+    interval: 1m
+    input_series:
+      - {series: 'gaia_node_duty_failing{job="gaia-node", instance="a", duty="forget"}', values: 1x10 0x10 1x20}
+    alert_rule_test:
+      - {alertname: GaiaNodeDutyFails, eval_time: 10m}
+      - alertname: GaiaNodeDutyFails
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: gaia-node, instance: a, duty: forget}
+            exp_annotations: {summary: The background job forget keeps failing on the node at a.}
+
   - name: one worker is gone; the other has lost Redis, left out an observation, and hangs
     interval: 1m
     input_series:

@@ -102,6 +102,11 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: The rows in PostgreSQL are more than a minute behind the cluster.}
+      - alert: GaiaNodeDutyFails
+        expr: gaia_node_duty_failing{job="gaia-node"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "The background job {{ $labels.duty }} keeps failing on the node at {{ $labels.instance }}."}
       # A failed session stays online but does not recover until it is resumed.
       - alert: GaiaSessionsFailed
         expr: max(gaia_machine_sessions_failed{job="gaia-node"}) > 0

@@ -271,15 +271,20 @@ def same_states(cluster: Cluster) -> set[bytes] | None:
 
 
 def test_claims_continue_through_a_postgresql_outage_and_are_projected_once(servers, cluster):
+    def is_projection_failing() -> bool:
+        return any(gauge(url, 'gaia_node_duty_failing{duty="project"}') for url in cluster.urls)
+
     before = worker_on(cluster, servers, 5).start().join()
     during = worker_on(cluster, servers, 30)
     wait_until_projected(servers, cluster.client())
 
     servers.stop()
     during.start().join()
+    eventually(is_projection_failing, "the gauge to show the outage")
     servers.start()
 
     wait_until_projected(servers, cluster.client())
+    eventually(lambda: not is_projection_failing(), "the gauge to clear")
     check_rows(servers, [before, during])
     (left,) = insert_rows(servers, 1, "left")
     eventually(lambda: left in tasks_of(cluster), what="the feeder, whose connection was cut too")

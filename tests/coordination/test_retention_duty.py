@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from django.db import IntegrityError, connection
 from django.utils import timezone
 
 from coordination.models import ClaudeSession, DistributedTask
@@ -77,3 +78,17 @@ def test_retention_keeps_sessions_that_the_state_machine_still_holds():
     RetentionDuty(log.replica, status, timedelta(days=90)).step()
 
     assert [session.session_name for session in ClaudeSession.objects.all()] == ["known"]
+
+
+@pytest.mark.django_db
+def test_task_that_cannot_be_deleted_does_not_keep_old_sessions():
+    ended_before(days=91)
+    rows.session(status="offline", last_heartbeat=timezone.now() - timedelta(days=91))
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE TABLE review (task uuid REFERENCES coordination_distributedtask)")
+        cursor.execute("INSERT INTO review SELECT id FROM coordination_distributedtask")
+
+    with pytest.raises(IntegrityError):
+        RetentionDuty(Log().replica, status, timedelta(days=90)).step()
+
+    assert not ClaudeSession.objects.exists()

@@ -713,22 +713,23 @@ async def test_writer_cancelled_while_retrying_a_refused_group_fails_all_its_bat
 ) -> None:
     group = [batch(1), batch(2)]
     with locked_table():
-        retrying = asyncio.create_task(commits._store_singly(None, group, psycopg.DataError()))
+        retrying = asyncio.create_task(commits._store_singly(None, group))
         asyncio.get_running_loop().call_soon(retrying.cancel)
         await asyncio.wait([retrying])
 
     assert [type(one.done.exception()) for one in group] == [Unavailable] * 2
 
 
+@pytest.mark.parametrize("keys", ["a", "ab"])
 async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
-    commits: buffer.WriteBuffer,
+    commits: buffer.WriteBuffer, keys: str
 ) -> None:
     commits.count(("maths", dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC), "dead_click", "x"), 2**63)
 
-    were_known = await asyncio.gather(commits.store(batch(1, key="a")), commits.store(batch(2, key="b")))
+    were_known = await asyncio.gather(*(commits.store(batch(1, key=key)) for key in keys))
     commits._counts.clear()
 
-    assert (were_known, await count()) == ([False, False], 2)
+    assert (were_known, await count()) == ([False] * len(keys), len(keys))
 
 
 async def test_close_tries_refused_health_counts_only_once(

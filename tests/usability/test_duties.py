@@ -4,8 +4,9 @@ import datetime as dt
 import itertools
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
@@ -410,20 +411,23 @@ def test_retention_resumes_on_the_second_day_after_a_year_without_a_worker(room)
     assert not HelpRequest.objects.exists()
 
 
-def test_long_metrics_reader_does_not_block_upkeep_beyond_the_lease(committed):
+@pytest.mark.parametrize(("overdue_days", "is_failure"), [(2, False), (8, True)])
+def test_long_metrics_reader_does_not_block_upkeep_beyond_the_lease(committed, overdue_days, is_failure):
     """A waiting partition drop blocks all later queries, ingest included, and the worker would lose its lease."""
     if not partitions.is_native():
         pytest.skip("a hypertable drops its days by itself")
     now = timezone.now()
-    partitions.create_days([now.date() - dt.timedelta(days=n) for n in range(100, 108)])
+    kept = partitions.oldest_kept(now.date())
+    partitions.create_days([kept - dt.timedelta(days=n + 1) for n in range(overdue_days)])
     with psycopg.connect(_conninfo()) as reader:
         reader.execute("SELECT count(*) FROM usability_metrics")
         began_s = time.monotonic()
-        upkeep(now)
+        with pytest.raises(DatabaseError, match="lock timeout") if is_failure else nullcontext():
+            upkeep(now)
         took_s = time.monotonic() - began_s
 
     assert took_s < ownership.LEASE.total_seconds()
-    assert len(partitions.drop_expired(now.date())) == 8
+    assert len(partitions.drop_expired(now.date())) == overdue_days
 
 
 def test_expired_batch_ids_are_deleted_in_successive_batches(db, monkeypatch):
@@ -453,6 +457,48 @@ def undroppable_day(db) -> None:
 
 
 @pytest.fixture
+def review_table(committed) -> Iterator[None]:
+    """Add an analyst's table, whose foreign key refers to help requests."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "CREATE TABLE review (request uuid CONSTRAINT reviewed REFERENCES usability_helprequest)"
+        )
+    yield
+    with connection.cursor() as cursor:
+        cursor.execute("DROP TABLE review")
+
+
+def test_row_that_cannot_be_deleted_is_reported_by_its_constraint_and_keeps_no_other_kind(
+    room, review_table, caplog
+):
+    now = timezone.now()
+    long_ago = now - dt.timedelta(days=800)
+    kept = HelpRequest.objects.create(student_id="p1", app_name=APP, requested_at=long_ago)
+    StudentAccess.objects.create(student_id="p1", action="export", at=long_ago)
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO review VALUES (%s)", [kept.pk])
+
+    with pytest.raises(DatabaseError):
+        all_turns(Duties(now), room, now, held=[0])
+
+    assert not StudentAccess.objects.exists()
+    (reason,) = [one.reason for one in caplog.records if one.msg == "duty_failed"]
+    assert '"reviewed"' in reason
+    assert str(kept.pk) not in reason
+
+
+def test_hourly_duty_that_comes_back_after_a_lost_connection_fails_again_at_once(undroppable_day, room):
+    """Its gauge was cleared meanwhile. If it stayed so for an hour, its alert might never fire."""
+    now = timezone.now()
+    duties = Duties(now)
+
+    for _ in range(2):
+        with pytest.raises(DatabaseError):
+            all_turns(duties, room, now, held=[0])
+        duties.step(held=[], classroom_ids=[], now=now)
+
+
+@pytest.fixture
 def run_upkeep_only_worker(settings, monkeypatch) -> Callable[[], None]:
     """Return a function that gives each duty of a worker without detection a turn, in this thread."""
     settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False, metrics_addr=None)
@@ -470,7 +516,7 @@ def run_upkeep_only_worker(settings, monkeypatch) -> Callable[[], None]:
     return run
 
 
-def test_day_that_cannot_be_dropped_fails_upkeep_but_keeps_nothing_else(undroppable_day, caplog):
+def test_day_that_cannot_be_dropped_fails_upkeep_but_keeps_nothing_else(undroppable_day):
     now = timezone.now()
     Student.objects.ensure({"gone": APP})
     Student.objects.update(created_at=now - dt.timedelta(days=800))
@@ -481,7 +527,6 @@ def test_day_that_cannot_be_dropped_fails_upkeep_but_keeps_nothing_else(undroppa
     expired = [day for day in partitions.existing_days() if day < partitions.oldest_kept(now.date())]
     assert expired == [now.date() - dt.timedelta(days=102)]
     assert not Student.objects.exists()
-    assert ["view report" in one.reason for one in caplog.records if one.msg == "day_not_dropped"] == [True]
 
 
 def test_upkeep_only_worker_reports_a_failing_duty_and_does_the_others(

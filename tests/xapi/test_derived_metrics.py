@@ -22,6 +22,7 @@ from tests.locks import run_concurrently, until_waited_for
 from tests.losing import lost_at
 from tests.memory import taken_by
 from tests.xapi.conftest import VERB, Store, statement
+from usability.ingest import health
 from usability.ingest.adapters import caliper, xapi
 from usability.ingest.adapters.ids import item_id
 from usability.ingest.adapters.xapi import LeftOut
@@ -892,5 +893,16 @@ def test_stored_statements_are_acknowledged_even_if_health_counting_fails(store:
     """A retry would store statements without ids a second time."""
     with lost_at("INSERT INTO usability_apphealthcount"):
         ids = store.put(statement())
+
+    assert (store.ids(), UsabilityMetric.objects.count()) == (ids, 1)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_stored_statements_are_acknowledged_even_if_health_counts_are_refused(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health, "ADD_COUNTS", health.ADD_COUNTS.replace("apphealthcount", "missing"))
+
+    ids = store.put(statement())
 
     assert (store.ids(), UsabilityMetric.objects.count()) == (ids, 1)

@@ -287,7 +287,9 @@ class WriteBuffer:
             FAILURES.labels("refused").inc()
             # Log no traceback, because the error message quotes the row.
             log.error("ingest_commit_refused", extra={"batches": len(group), "error": type(error).__name__})  # noqa: TRY400
-            return await self._store_singly(connection, group, error)
+            if len(group) > 1 or counts:  # another batch or the counts may be at fault
+                return await self._store_singly(connection, group)
+            self._fail_group(group, Refused(type(error).__name__))
         except BaseException:
             self._fail_group(group, Unavailable("the process is shutting down"))
             raise
@@ -311,12 +313,9 @@ class WriteBuffer:
         await asyncio.sleep(RECONNECT_PAUSE_S)
 
     async def _store_singly(
-        self, connection: AsyncWatchedConnection | None, group: list[Batch], error: Exception
+        self, connection: AsyncWatchedConnection | None, group: list[Batch]
     ) -> AsyncWatchedConnection | None:
         """Retry each batch of a refused group alone. A batch that is refused alone fails with `Refused`."""
-        if len(group) <= 1:
-            self._fail_group(group, Refused(type(error).__name__))
-            return connection
         left = deque(group)
         current = connection
         try:

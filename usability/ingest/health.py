@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from django.db import OperationalError, connection
+from django.db import DatabaseError, connection
 
 from gaia_site.problems import Problem
 from usability.ingest.decode import CLICK_TYPES, Decoded
@@ -88,7 +88,7 @@ def key_of_refusal(problem: Problem, caller_app: str, received_at: dt.datetime) 
 def count(decoded: Decoded, left_out: Mapping[str, int], *, app_name: str, received_at: dt.datetime) -> None:
     """Store the health counts of a batch. `left_out` counts, by reason, the input that produced no metric.
 
-    Outside a transaction the metrics are already committed, so a database outage only loses the counts.
+    Outside a transaction the metrics are already committed, so a database error only loses the counts.
     Failing the request would make the client send the metrics again.
     """
     counts = counts_of(decoded, app_name, received_at)
@@ -100,7 +100,7 @@ def count(decoded: Decoded, left_out: Mapping[str, int], *, app_name: str, recei
     try:
         with connection.cursor() as cursor:
             cursor.execute(ADD_COUNTS, columns_of(counts))
-    except OperationalError as error:
+    except DatabaseError as error:
         if connection.in_atomic_block:
             raise
         log.warning("app_health_not_counted", extra={"error": type(error.__cause__ or error).__name__})

@@ -8,13 +8,13 @@ it.
 """
 
 import datetime as dt
-import logging
+from functools import partial
 
 from django.db import DatabaseError, OperationalError, connection, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.errors import CheckViolation, DeadlockDetected, LockNotAvailable
 
-log = logging.getLogger("gaia.detection")
+from gaia_site.database.retention import run_each
 
 TABLE = "usability_metrics"
 
@@ -23,6 +23,7 @@ TABLE = "usability_metrics"
 DAYS_BEHIND = 8
 DAYS_AHEAD = 7
 RETENTION_DAYS = 90
+OVERDUE_DAYS = 2  # longer than any backup, which also keeps an expired day from being dropped
 COMPRESS_AFTER_DAYS = 8
 # Creating or dropping a partition briefly locks the whole table. While that lock waits for a long reader,
 # such as a backup, every later query waits too, including detection's. Together, these timeouts stay below a
@@ -130,26 +131,18 @@ def drop_expired(today: dt.date, *, keep_days: int = RETENTION_DAYS) -> list[dt.
     """Drop the days that ended more than `keep_days` ago, and return them.
 
     This also handles a hypertable, which may have no retention policy. If a long query holds a lock on the
-    table, the remaining days are left for the next call. If a day cannot be dropped for another reason, such as
-    a view that depends on it, the later days still are, and its django.db.DatabaseError is raised at the end.
+    table, the remaining days are left for the next call, unless one is more than `OVERDUE_DAYS` late. That and any
+    other failure raise django.db.DatabaseError (see `run_each`).
     """
     kept = oldest_kept(today, keep_days)
-    dropped, failure = [], None
-    for day in (day for day in existing_days() if day < kept):
-        try:
-            _drop_day(day, kept)
-        except DatabaseError as error:
-            log.warning("day_not_dropped", extra={"day": str(day), "reason": str(error)})
-            if isinstance(error.__cause__, LockNotAvailable | DeadlockDetected):
-                break
-            if isinstance(error, OperationalError):  # the server is away, and each day would wait for it
-                raise
-            failure = failure or error
-        else:
-            dropped.append(day)
-    if failure:
-        raise failure
-    return dropped
+    expired = [day for day in existing_days() if day < kept]
+    try:
+        run_each(partial(_drop_day, day, kept) for day in expired)
+    except OperationalError as error:
+        is_locked = isinstance(error.__cause__, LockNotAvailable | DeadlockDetected)
+        if not is_locked or (kept - existing_days()[0]).days > OVERDUE_DAYS:
+            raise
+    return sorted(set(expired).difference(existing_days())) if expired else []
 
 
 def _drop_day(day: dt.date, kept: dt.date) -> None:

@@ -8,20 +8,23 @@ owner of a partition, so only one worker runs it, and each is idempotent.
 import datetime as dt
 import logging
 from collections import defaultdict
+from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+import psycopg
 from axes.models import AccessAttempt, AccessLog
 from django.conf import settings
 from django.contrib.admin.models import LogEntry
 from django.contrib.sessions.models import Session
 from django.db import Error as DatabaseError
 from prometheus_client import Gauge
+from psycopg.errors import DependentObjectsStillExist, InsufficientPrivilege
 
 from gaia_site.api import idempotency
 from gaia_site.clock import is_clock_trusted
 from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
-from gaia_site.database.retention import delete_oldest
+from gaia_site.database.retention import delete_oldest, run_each
 from gaia_site.models import IdempotencyRecord
 from usability import effects, snapshots
 from usability.backtest import queue, shadow
@@ -157,6 +160,9 @@ class Duties:
             )
         for name in self._done_at.keys() - duties.keys():  # these duties have moved to another worker
             FAILING.labels(name).set(0)
+            del self._done_at[
+                name
+            ]  # if it comes back, as after a lost connection, find out at once whether it fails
         # A last run in the future means that the clock was set back. `abs` keeps the duty from waiting until
         # that time comes again.
         overdue = {name: abs(now - self._done_at[name]) - every for name, (every, _) in duties.items()}
@@ -175,7 +181,7 @@ class Duties:
             return duty()
         except DatabaseError as error:
             self._failed.add(name)
-            log.warning("duty_failed", extra={"duty": name, "error": type(error.__cause__ or error).__name__})
+            log.warning("duty_failed", extra={"duty": name, **_cause_of(error)})
             raise
         except Exception as error:
             # Exiting would stop detection, and the next worker would fail on the same rows within a second.
@@ -273,6 +279,15 @@ class Duties:
         return 0
 
 
+def _cause_of(error: DatabaseError) -> dict[str, str]:
+    """Return the type of PostgreSQL's error, and its message if that names only tables and constraints, never a value."""
+    cause = error.__cause__ or error
+    fields = {"error": type(cause).__name__}
+    if isinstance(cause, psycopg.IntegrityError | DependentObjectsStillExist | InsufficientPrivilege):
+        fields["reason"] = cause.diag.message_primary or ""
+    return fields
+
+
 def count_hours(now: dt.datetime) -> int:
     """Advance the hourly rollup, unless the clock has jumped and is not trusted yet.
 
@@ -291,11 +306,13 @@ def upkeep(now: dt.datetime) -> int:
     changed = len(partitions.ensure_partitions(today))
     if not is_clock_trusted(now):
         return changed
-    try:
-        changed += len(partitions.drop_expired(today))
-    finally:  # a day that cannot be dropped must not keep the rest
-        changed += hours.drop_expired() + erase_gone(since=now - CONCLUSIONS_KEPT) + queue.forget_old(now)
-    return changed
+    deletions = (
+        lambda: erase_gone(since=now - CONCLUSIONS_KEPT),
+        lambda: queue.forget_old(now),
+        lambda: len(partitions.drop_expired(today)),
+        hours.drop_expired,
+    )
+    return changed + sum(run_each(deletions))
 
 
 def forget_old_rows(now: dt.datetime) -> bool:
@@ -324,9 +341,9 @@ def forget_old_rows(now: dt.datetime) -> bool:
         LogEntry.objects.filter(action_time__lt=looked_at),
         StudentAccess.objects.filter(at__lt=looked_at).order_by("at"),
     )
-    counts = [_delete_batch(rows) for rows in kinds]
     statements_kept = dt.timedelta(milliseconds=settings.GAIA.xapi_kept_ms)
-    counts.append(xapi.delete_older_than(now - statements_kept, most=OLD_ROWS_A_CALL))
+    delete_statements = partial(xapi.delete_older_than, now - statements_kept, most=OLD_ROWS_A_CALL)
+    counts = run_each([*(partial(_delete_batch, rows) for rows in kinds), delete_statements])
     return max(counts) >= OLD_ROWS_A_CALL
 
 

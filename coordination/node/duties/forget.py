@@ -7,6 +7,7 @@ from coordination.node.duties.leading import Status, leads
 from coordination.node.replica import Replica
 from coordination.projection import database_now, delete_old_events, delete_old_sessions, delete_old_tasks
 from gaia_site.clock import is_clock_trusted
+from gaia_site.database.retention import run_each
 
 FORGET_PAUSE_S = 2.0
 FORGET_REST_S = 60.0
@@ -40,11 +41,12 @@ class RetentionDuty:
         return False
 
     def _delete(self, before: datetime) -> int:
-        return (
-            delete_old_tasks(before, FORGET_TASKS_MAX)
-            + delete_old_sessions(before, FORGET_SESSIONS_MAX, self._forgotten)
-            + delete_old_events(before, FORGET_EVENTS_MAX)
+        deletions = (
+            lambda: delete_old_tasks(before, FORGET_TASKS_MAX),
+            lambda: delete_old_sessions(before, FORGET_SESSIONS_MAX, self._forgotten),
+            lambda: delete_old_events(before, FORGET_EVENTS_MAX),
         )
+        return sum(run_each(deletions))
 
     def _forgotten(self, session_names: Sequence[str]) -> list[str]:
         return self._replica.read(
