@@ -44,7 +44,9 @@ class EventSerializer(serializers.Serializer):
         help_text="The revision at which the event happened. Several events can share one.",
     )
     sequence = serializers.IntegerField(help_text="The event's position among those with the same `index`.")
-    kind = serializers.CharField(help_text="What happened, such as `lock_acquired`.")
+    kind = serializers.CharField(
+        help_text="What happened, such as `lock_acquired`. docs/api.md lists the kinds."
+    )
     subject = serializers.CharField(
         help_text=(
             "What the event is about: a session's name, a task's or lesson's id, a lock's key, or `cluster`."

@@ -266,6 +266,7 @@ class NewTaskSerializer(StrictSerializer):
         choices=Tier.choices,
         required=False,
         allow_null=True,
+        allow_blank=True,  # as in a response, so that a task can be copied
         default=None,
         help_text="Only a session of exactly this tier can get the task. A higher tier does not qualify.",
     )

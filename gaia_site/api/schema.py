@@ -186,6 +186,30 @@ class ProblemSerializer(serializers.Serializer):
         required=False,
         help_text="The invalid parts of the request, for a `validation-error`.",
     )
+    outcome = serializers.CharField(
+        required=False,
+        help_text=(
+            "For a 503: `unknown` if the request may have been applied, or `stored` if the tasks in "
+            "`task_ids` are stored and will be queued."
+        ),
+    )
+    task_ids = serializers.ListField(
+        child=serializers.UUIDField(), required=False, help_text="The tasks that are `stored`."
+    )
+    missing = serializers.ListField(
+        child=serializers.CharField(),
+        required=False,
+        help_text="For a 503: what is down, such as `database`.",
+    )
+    task_id = serializers.UUIDField(
+        required=False, help_text="For a `conflict`: the task that already has this `idempotency_key`."
+    )
+    session_id = serializers.UUIDField(
+        required=False, help_text="For a `conflict`: the live session that already has this name."
+    )
+    depends_on = serializers.UUIDField(
+        required=False, help_text="The dependency that is unknown, or that must be retried first."
+    )
 
 
 IDEMPOTENCY_KEY = OpenApiParameter(
@@ -363,8 +387,8 @@ def lines_of(answer: type[serializers.Serializer]) -> serializers.BaseSerializer
     def get_fields(self: serializers.Serializer) -> dict[str, serializers.Field]:
         fields = (
             {"state": serializers.CharField(help_text="The status of the task or session.")}
-            | answer.get_fields(self)
             | ProblemSerializer().get_fields()
+            | answer.get_fields(self)
         )
         del fields["instance"]
         for field in fields.values():

@@ -7,6 +7,7 @@ import time
 from contextlib import closing
 from itertools import chain
 from types import SimpleNamespace
+from typing import get_args
 from unittest.mock import patch
 
 import pytest
@@ -20,6 +21,7 @@ from hypothesis import strategies as st
 
 from coordination import consumers, selectors
 from coordination.api import events
+from coordination.machine.events import AnyEvent
 from coordination.models import CoordinationEvent
 from gaia_site.database.background import in_database
 from gaia_site.keys import revoke_key
@@ -28,6 +30,7 @@ from tests.api.live import DAPHNE, MANAGE_WEB, Web
 from tests.cluster import clear
 from tests.ingest.senders import app_key
 from tests.relay import Relay
+from tests.running import ROOT
 from tests.slow_reader import SlowReader
 
 NOWHERE = "redis://127.0.0.1:1/0"
@@ -241,6 +244,16 @@ def test_event_stream_resumes_after_last_event_id(site, name):
     assert fields["event"] == "session_registered"
     assert json.loads(fields["data"])["subject"] == session_name
     assert "lease_token" not in json.loads(fields["data"])["data"]
+
+
+def test_documented_kinds_of_event_are_those_of_the_history_and_have_their_members():
+    table = (ROOT / "docs" / "api.md").read_text().partition("### Kinds of event")[2].partition("###")[0]
+    rows = re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", table, re.MULTILINE)
+    documented = {kind.title().replace("_", ""): set(re.findall(r"\w+", members)) for kind, members in rows}
+    audited = {event.__name__: set(event.__struct_fields__) for event in get_args(AnyEvent) if event.audited}
+
+    assert documented.keys() == audited.keys()
+    assert [name for name, members in documented.items() if not members <= audited[name]] == []
 
 
 def test_cursor_advances_only_at_the_last_event_of_a_log_entry():

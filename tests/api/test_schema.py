@@ -188,6 +188,12 @@ def test_task_with_only_defaults_matches_the_schema(site, name):
     assert undescribed_answer("POST", "tasks", 201, task) == []
 
 
+def test_empty_required_tier_of_a_response_can_be_sent_back(site, name):
+    tier = site.task(name("t"))["required_tier"]
+
+    assert site.task(name("copy"), required_tier=tier)["required_tier"] == tier == ""
+
+
 @pytest.mark.parametrize(
     ("answer", "member", "kind"),
     [
@@ -200,6 +206,12 @@ def test_task_with_only_defaults_matches_the_schema(site, name):
 )
 def test_json_fields_of_responses_are_typed_as_arrays_or_objects(answer, member, kind):
     assert schema()["components"]["schemas"][answer]["properties"][member]["type"] == kind
+
+
+def test_problem_schema_has_the_members_that_clients_are_told_to_act_on():
+    members = schema()["components"]["schemas"]["Problem"]["properties"]
+
+    assert {"outcome", "task_ids", "missing", "task_id", "session_id", "depends_on"} <= members.keys()
 
 
 def test_lock_conflict_schema_includes_the_holder():

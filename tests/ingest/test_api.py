@@ -595,6 +595,16 @@ def test_classroom_metrics_count_only_the_students_of_that_class(world: World) -
     assert (found["total_students"], found["active_students"]) == (2, 1)
 
 
+def test_classroom_metrics_count_each_completion_once_whatever_its_value(world: World) -> None:
+    for value in (0, 100):
+        recorded("ada", metric_type="completion", metric_value=value)
+        recorded("ada", metric_type="keypress", metric_value=value)
+
+    found = world.rosa("GET", f"classrooms/{world.room.pk}/metrics").json()
+
+    assert found["counts"] == {"completion": 2, "keypress": 100}
+
+
 # ---------------------------------------------------------------- ratings, tokens, help, health
 
 

@@ -107,7 +107,7 @@ def _field(hint: Any, **options: Any) -> serializers.Field:
             return type(child)(many=True, **options)
         return serializers.ListField(child=child, **options)
     if origin is dict:
-        return serializers.DictField(**options)
+        return serializers.DictField(child=_field(arguments[1]), **options)
     if dataclasses.is_dataclass(hint):
         return _nested_serializer(hint)(**options)
     return _PLAIN.get(hint, serializers.JSONField)(**options)

@@ -2,10 +2,12 @@
 
 from typing import Any
 
+from drf_spectacular.utils import extend_schema_field
 from rest_framework import serializers
 
 from gaia_site.api.rows import RowSerializer
 from gaia_site.api.schema import help_texts, page_of
+from usability.effects import BETTER, INSUFFICIENT, LESS, LIKE, MORE, UNCLEAR, WORSE
 from usability.models import (
     FrustrationEvent,
     Intervention,
@@ -93,12 +95,49 @@ class FrustrationEventSerializer(RowSerializer):
         )
 
 
+_NUMBER = {"type": ["number", "null"]}
+_SHARE = {
+    "type": "object",
+    "properties": {"share": _NUMBER, "n": {"type": "integer"}, "low": _NUMBER, "high": _NUMBER},
+    "required": ["share", "n", "low", "high"],
+}
+
+
+@extend_schema_field(
+    {
+        "type": "object",
+        "properties": {
+            "before": _SHARE,
+            "after": _SHARE,
+            "verdict": {"type": "string", "enum": [BETTER, WORSE, UNCLEAR, INSUFFICIENT]},
+            "measure": {"type": "string"},
+            "compared": {"type": "string", "enum": [MORE, LIKE, LESS, INSUFFICIENT]},
+        },
+        "required": ["before", "after", "verdict"],
+        "additionalProperties": True,
+    }
+)
+class EffectField(serializers.JSONField):
+    """An intervention's stored effect, whose main members the schema describes."""
+
+
+@extend_schema_field(
+    {
+        "type": "object",
+        "properties": {name: {"type": "string"} for name in ("reason", "evidence", "item", "skill")},
+        "additionalProperties": True,
+    }
+)
+class DetailsField(serializers.JSONField):
+    """An alert's stored details, whose main members the schema describes."""
+
+
 class InterventionSerializer(RowSerializer):
     """Help that a teacher has recorded."""
 
     alert_id = serializers.UUIDField()
     intervention_note = serializers.CharField(source="note")
-    effect = serializers.JSONField(
+    effect = EffectField(
         allow_null=True,
         help_text=(
             "Compares the ten minutes before the help with the ten minutes after. Null until it is "
@@ -128,6 +167,7 @@ class AlertSerializer(RowSerializer):
     event_id = serializers.UUIDField(
         allow_null=True, help_text="The frustration event behind the alert, or null."
     )
+    details = DetailsField(help_text="The `reason` in words, and the evidence for it.")
     interventions = InterventionSerializer(many=True)
 
     class Meta:
@@ -157,7 +197,6 @@ class AlertSerializer(RowSerializer):
         read_only_fields = fields
         extra_kwargs = help_texts(
             alert_type="What the alert is about: usually a signal family, such as `help` or `accuracy`.",
-            details="The `reason` in words, and the evidence for it.",
             seq="The class's sequence number for the latest change to this alert. Use it as `after_seq`.",
             is_interrupting="True if the alert interrupted the teacher, false if it only appeared in the list.",
             detected_at="When the behaviour began, by the metrics' timestamps.",

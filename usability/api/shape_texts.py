@@ -53,7 +53,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "active_students": "The number of pupils who sent a metric in the period.",
             "struggling_student_count": "The number of pupils with an open alert now, whatever the period.",
             "counts": (
-                "Totals by metric type. Answers and hints are counted; other types' values are summed."
+                "Totals by metric type. Each `answer`, `hint`, `rating`, `completion`, `focus`, `blur` and "
+                "`navigation` counts once. The values of other types are summed."
             ),
             "error_rate": "Wrong answers as a share of all answers, from 0 to 1.",
             "correction_share": "Backspaces as a share of key presses plus backspaces, from 0 to 1.",

@@ -350,9 +350,12 @@ WHERE student_id = ANY(%(students)s) AND hour >= %(begin)s AND hour < %(end)s
   AND (%(app)s::text IS NULL OR app_name = %(app)s)
   AND (classroom_id = '{hours.NO_CLASS}' OR coalesce(classroom_id = ANY(%(within)s), true))
 """  # noqa: S608 - constants alone
+# A metric whose value is not an amount, such as a hint's level, counts once.
 _TOTALS = """
-SELECT {by}, CASE WHEN metric_type IN ('answer', 'hint') THEN sum(n) ELSE sum(total) END, sum(n)::bigint,
-  sum(right_answers)::bigint, max(last_received), array_agg(student_id::text)
+SELECT {by},
+  CASE WHEN metric_type IN ('answer', 'hint', 'rating', 'completion', 'focus', 'blur', 'navigation')
+    THEN sum(n) ELSE sum(total) END,
+  sum(n)::bigint, sum(right_answers)::bigint, max(last_received), array_agg(student_id::text)
 FROM (
   SELECT student_id, {by}, sum(n) AS n, sum(total) AS total, sum(right_answers) AS right_answers,
     max(last_received) AS last_received
