@@ -63,9 +63,8 @@
   const newId = () => crypto.getRandomValues(new Uint32Array(3)).join("");
   const warn = (...words) => console.warn("GAIA:", ...words);
   const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-  const closest = (node, selector) => node?.closest?.(selector);
   // Seen from the document, the target of an event in a web component is the component. The path has the real one.
-  const isWithin = (event, selector) => event.composedPath().some((node) => closest(node, selector));
+  const closest = (event, selector) => event.composedPath().find((node) => node.matches?.(selector));
   const distance = (one, other) => Math.hypot(one.clientX - other.clientX, one.clientY - other.clientY);
 
   // ---- rows and batches
@@ -358,7 +357,7 @@
   function listen(target, types, heard) {
     for (const type of types.split(" ")) {
       target.addEventListener(type, (event) => {
-        if (!isWithin(event, "[data-gaia-off]")) heard(event);
+        if (!closest(event, "[data-gaia-off]")) heard(event);
       }, { capture: true, passive: true, signal: run.ending.signal });
     }
   }
@@ -366,7 +365,7 @@
   /** Count key presses. Only the kind of key is checked (a character, Backspace or Delete), never which character. */
   function listenToKeys() {
     let isUnnamed = false; // on-screen keyboards do not name the key, so the kind of input event is counted instead
-    const isSecret = (event) => isWithin(event, "[type=password]");
+    const isSecret = (event) => closest(event, "[type=password]");
     listen(document, "keydown", (event) => {
       isUnnamed = event.key === "Unidentified" || event.key === "Process";
       if (isSecret(event) || event.ctrlKey || event.metaKey) return;
@@ -376,7 +375,8 @@
     // An editor that uses EditContext has no input event, so its key is counted when it is released.
     listen(document, "input keyup", (event) => {
       // WebKit finishes every composed character, such as é, by deleting its draft. That is not a correction.
-      if (!isUnnamed || isSecret(event) || event.inputType === "deleteCompositionText") return;
+      if (!isUnnamed || isSecret(event) || !(event.inputType || event.target.editContext)
+        || event.inputType === "deleteCompositionText") return;
       isUnnamed = false; // count one key press, however many input events it causes
       count(/^delete/.test(event.inputType) ? "backspace" : "keypress", 1);
     });
@@ -388,6 +388,7 @@
     let playedAt = 0;
     // A finger moves from tap to tap. On a canvas that is often all there is to see, because games cancel the click.
     listen(document, "pointermove pointerdown", (event) => {
+      if (!event.isPrimary) return;
       if (last) count("mouse_movement", distance(event, last));
       last = event;
     });
@@ -405,19 +406,18 @@
     });
   }
 
-  /**
-   * Return whether `node` is a button or web component that is meant for repeated clicks. Its label is only matched,
-   * never kept or sent.
-   */
-  function isStepper(node) {
-    if (!node.shadowRoot && !node.matches?.(BUTTONS)) return false;
-    const said = ["aria-label", "title", "rel", "id", "class", "name"].map((name) => node.getAttribute(name) || "");
-    return [...said, node.textContent.slice(0, 24)].some((label) => REPEATED.test(label.trim()));
+  /** Return whether the clicked button is meant for repeated clicks. Its label is only matched, never kept or sent. */
+  function isStepper(event) {
+    const button = closest(event, BUTTONS);
+    if (!button) return false;
+    const said = ["aria-label", "title", "rel", "id", "class", "name"].map((name) => button.getAttribute(name) || "");
+    const labelled = button.querySelector("slot:not([name])")?.assignedNodes()[0] || button; // in a web component
+    return [...said, labelled.textContent.slice(0, 24)].some((label) => REPEATED.test(label.trim()));
   }
 
-  function isSelecting(target) {
+  function isSelecting(event) {
     const selection = getSelection();
-    return selection?.type === "Range" && selection.containsNode(target, true);
+    return selection?.type === "Range" && selection.containsNode(event.target, true);
   }
 
   function listenToClicks() {
@@ -439,20 +439,19 @@
       observer.observe(document, { subtree: true, childList: true, attributes: true, characterData: true });
     };
 
-    function rage(event, target, where) {
+    function rage(event, where) {
       const at = event.timeStamp;
-      const before = recent[recent.length - 1];
-      if (!before || at - before.timeStamp >= RAGE.ms) isRaging = false;
+      isRaging &&= recent.some((one) => at - one.timeStamp < RAGE.ms);
       recent = recent.filter((one) => at - one.timeStamp < RAGE.ms && distance(one, event) < RAGE.px);
-      if (!event.detail || isWithin(event, FIELDS) || event.composedPath().some(isStepper) || isSelecting(target)) return;
+      if (!event.detail || closest(event, FIELDS) || isStepper(event) || isSelecting(event)) return;
       recent.push(event);
       if (recent.length < RAGE.clicks || isRaging) return;
       isRaging = true; // report once per burst
       watched("rage_click", 1, where);
     }
 
-    function dead(target, where, click) {
-      if (closest(target, `${FIELDS},a[href],[disabled],[aria-disabled=true]`) || isSelecting(target)) return;
+    function dead(event, where, click) {
+      if (closest(event, `${FIELDS},a[href],[disabled],[aria-disabled=true]`) || isSelecting(event)) return;
       waiting.add(click);
       click.timer = setTimeout(() => {
         waiting.delete(click);
@@ -471,14 +470,13 @@
     listen(document, "pointerdown keydown", watch);
     listen(document, "click", (event) => {
       if (event.button || !event.isTrusted) return;
-      const target = event.target;
-      const of = (name) => closest(target, `[data-gaia-${name}]`)?.getAttribute(`data-gaia-${name}`) || undefined;
+      const of = (name) => closest(event, `[data-gaia-${name}]`)?.getAttribute(`data-gaia-${name}`) || undefined;
       const where = { element: of("element"), item: of("item") };
       count("click", 1);
       latest = { at: now(), where };
-      rage(event, target, where);
+      rage(event, where);
       // Changes inside a shadow tree cannot be observed from here, so a click in a web component is never judged dead.
-      if (isWatching && !event.composedPath().some((node) => node.shadowRoot)) dead(target, where, latest);
+      if (isWatching && !event.composedPath().some((node) => node.shadowRoot)) dead(event, where, latest);
     });
     listen(document, "scroll", () => { recent = []; }); // paging through a list by its arrow is not rage clicking
     listen(document, "scroll submit play", answered);
@@ -585,7 +583,7 @@
     if (!run) return;
     // Without a blur, a student who signs out would seem to sit idle. The next run's focus is a return, and follows it.
     fold();
-    watched("blur", 1);
+    if (isHere) watched("blur", 1);
     isHere = false;
     leave();
     run.ending.abort();

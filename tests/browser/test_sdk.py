@@ -284,21 +284,24 @@ def test_composed_character_counts_as_two_keys_and_no_correction(
     comes_to(app, student, {"keypress": 2, "backspace": 0})
 
 
-def test_on_screen_key_without_an_input_event_is_counted_once(app: AppSite, context: BrowserContext) -> None:
+@pytest.mark.parametrize("has_edit_context", [True, False])
+def test_on_screen_key_without_an_input_event_counts_only_with_an_edit_context(
+    app: AppSite, context: BrowserContext, has_edit_context: bool
+) -> None:
     """An editor that uses EditContext, such as CodeMirror on Android, gets no input events."""
     student = pupil()
     page = app.open(context, student)
 
-    page.locator("#answer").evaluate(
-        """(field) => {
-          for (const type of ["keydown", "keyup", "keydown", "input", "keyup"]) {
-            field.dispatchEvent(new KeyboardEvent(type, { key: "Unidentified" }));
-          }
-        }"""
+    page.locator("#text").evaluate(
+        """(editor, hasEditContext) => {
+          if (hasEditContext) editor.editContext = new EditContext();
+          for (const type of ["keydown", "keyup"]) editor.dispatchEvent(new KeyboardEvent(type, { key: "Unidentified" }));
+        }""",
+        has_edit_context,
     )
     settled(page)
 
-    assert app.stored(student)["keypress"] == 2
+    assert app.stored(student).get("keypress", 0) == has_edit_context
 
 
 def test_ten_thousand_keystrokes_are_batched_into_few_requests(app: AppSite, context: BrowserContext) -> None:
@@ -367,6 +370,24 @@ def test_taps_on_a_game_that_cancels_their_clicks_count_as_movement(app: AppSite
         page.touchscreen.tap(130, 440)
 
         comes_to(app, student, {"mouse_movement": before + 50, "click": 0})
+
+
+def test_second_finger_adds_no_movement(app: AppSite, context: BrowserContext) -> None:
+    student = pupil()
+    page = app.open(context, pupil())
+
+    page.evaluate(
+        """(options) => {
+          GAIA.init(options);
+          for (const [isPrimary, clientX] of [[true, 0], [false, 500], [true, 10], [false, 490]]) {
+            document.body.dispatchEvent(new PointerEvent("pointermove", { isPrimary, clientX }));
+          }
+          GAIA.stop();
+        }""",
+        app.options(student, token=app.token(student)),
+    )
+
+    comes_to(app, student, {"mouse_movement": 10})
 
 
 def test_wheel_over_a_web_component_counts_as_scrolling(app: AppSite, context: BrowserContext) -> None:
@@ -1165,6 +1186,17 @@ def test_stop_reports_that_the_student_has_left_and_the_next_init_a_later_return
     settled(page)
 
     assert metric_types(seen) == ["keypress", "blur", "hint", "focus"]
+
+
+def test_stop_in_a_page_that_is_not_in_front_sends_no_blur(app: AppSite, context: BrowserContext) -> None:
+    """The student may be working in another frame or tab of the app, or reading a frame that was never clicked."""
+    student = pupil()
+    context.add_init_script("document.hasFocus = () => false")
+    page = app.open(context, student)
+
+    page.evaluate("GAIA.hint(); GAIA.stop()")
+
+    comes_to(app, student, {"hint": 1, "blur": 0})
 
 
 # ---------------------------------------------------------------- help and ratings

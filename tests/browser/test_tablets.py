@@ -506,6 +506,9 @@ def test_pages_fit_a_phone_with_text_at_twice_its_size(live: Page, demo: Demo) -
         live.goto(demo.live_path + path)
         browser.send("Page.setFontSizes", {"fontSizes": {"standard": 32}})
         until(live, "getComputedStyle(document.documentElement).fontSize === '32px'")
+        for menu in live.locator("main .menu").all()[:3]:
+            menu.evaluate("(one) => { one.open = true; }")
+            assert live.evaluate("document.documentElement.scrollWidth") == 390, path
         assert live.evaluate("document.documentElement.scrollWidth") == 390, path
 
 
