@@ -7,8 +7,6 @@
 // rows are sealed into a batch with a random id. Batches wait in a queue, kept in memory and in localStorage, and are
 // sent one request at a time. Retries are safe because the server stores each batch id once.
 (() => {
-  "use strict";
-
   const VERSION = "1.2.0";
   const EVERY_S = 2; // how often rows are sealed into a batch
   const BEHIND_S = 30; // the same, while earlier batches are still queued
@@ -64,7 +62,8 @@
   const warn = (...words) => console.warn("GAIA:", ...words);
   const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
   // Seen from the document, the target of an event in a web component is the component. The path has the real one.
-  const closest = (event, selector) => event.composedPath().find((node) => node.matches?.(selector));
+  // An element named "matches" would hide `node.matches` of its form, and add one to the window.
+  const closest = (event, selector) => event.composedPath().find((node) => node.nodeType === 1 && Element.prototype.matches.call(node, selector));
   const distance = (one, other) => Math.hypot(one.clientX - other.clientX, one.clientY - other.clientY);
 
   // ---- rows and batches
@@ -409,10 +408,11 @@
   /** Return whether the clicked button is meant for repeated clicks. Its label is only matched, never kept or sent. */
   function isStepper(event) {
     const button = closest(event, BUTTONS);
-    if (!button) return false;
-    const said = ["aria-label", "title", "rel", "id", "class", "name"].map((name) => button.getAttribute(name) || "");
-    const labelled = button.querySelector("slot:not([name])")?.assignedNodes()[0] || button; // in a web component
-    return [...said, labelled.textContent.slice(0, 24)].some((label) => REPEATED.test(label.trim()));
+    // A button around a slot is labelled by its web component.
+    return [button, button?.querySelector("slot:not([name])")?.getRootNode().host].some((one) => one && [
+      ...["aria-label", "title", "rel", "id", "class", "name"].map((name) => one.getAttribute(name)),
+      one.textContent.trim().slice(0, 24),
+    ].some((label) => REPEATED.test(label)));
   }
 
   function isSelecting(event) {

@@ -41,7 +41,9 @@ PAGE = (
   <button id="again" data-gaia-expect-repeat>Play C</button> <a id="link" href="#there">There</a></p>
   <p data-gaia-off><button id="unwatched">Private</button><input id="private"></p>
   <button id="late">Think</button> <button id="key">7</button> <ul id="list"></ul>
-  <p id="widget"><b id="slotted">Which is more?</b></p> <p id="wrapped">+</p>
+  <p id="widget"><b id="slotted">Which is more?</b></p> <p id="wrapped">
+                              <span>Next</span></p>
+  <form id="matches"><input name="matches" type="hidden"><button id="pair" type="button">Pair</button></form>
 </main>"""
     + "<p>.</p>" * 100
     + "</html>"

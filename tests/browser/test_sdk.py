@@ -563,9 +563,10 @@ RAGE: dict[str, tuple[Act, int]] = {
     "a field being selected": (selecting("#answer"), 0),
     "where repeating is expected": (clicks("#again", 5), 0),
     "where nothing is watched": (clicks("#unwatched", 5), 0),
+    "in a form whose names hide a method": (clicks("#pair", 3), 1),
     "a button in a web component": (clicks("#inner-nothing", 3), 1),
     "plus in a web component": (clicks("#inner-plus", 3), 0),
-    "a web component that is labelled plus": (clicks("#wrapped button", 3), 0),
+    "a web component that is labelled next": (clicks("#wrapped button", 3), 0),
     "a canvas in a web component": (clicks("#inner-game", 3), 0),
     "where a web component expects repeating": (clicks("#inner-again", 3), 0),
 }
