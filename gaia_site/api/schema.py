@@ -202,7 +202,7 @@ class ProblemSerializer(serializers.Serializer):
         help_text="For a 503: what is down, such as `database`.",
     )
     task_id = serializers.UUIDField(
-        required=False, help_text="For a `conflict`: the task that already has this `idempotency_key`."
+        required=False, help_text="For a `conflict`: the task in the way, such as one with the same key."
     )
     session_id = serializers.UUIDField(
         required=False, help_text="For a `conflict`: the live session that already has this name."

@@ -724,9 +724,11 @@ async def test_writer_cancelled_while_retrying_a_refused_group_fails_all_its_bat
 async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
     commits: buffer.WriteBuffer, keys: str
 ) -> None:
+    # The batches are queued before a writer runs, or it would commit the counts alone.
+    storing = asyncio.gather(*(commits.store(batch(1, key=key)) for key in keys))
     commits.count(("maths", dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC), "dead_click", "x"), 2**63)
 
-    were_known = await asyncio.gather(*(commits.store(batch(1, key=key)) for key in keys))
+    were_known = await storing
     commits._counts.clear()
 
     assert (were_known, await count()) == ([False] * len(keys), len(keys))

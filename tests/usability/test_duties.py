@@ -18,7 +18,7 @@ from django.contrib.auth import get_user_model
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sessions.models import Session
 from django.core.management import call_command
-from django.db import DatabaseError, connection, connections
+from django.db import DatabaseError, IntegrityError, connection, connections
 from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
@@ -449,11 +449,15 @@ def test_expired_batch_ids_are_deleted_in_successive_batches(db, monkeypatch):
 @pytest.fixture
 def undroppable_day(db) -> None:
     """Make three days of metrics expire, with a view that depends on the first."""
-    if not partitions.is_native():
-        pytest.skip("a hypertable drops its days by itself")
-    days = partitions.create_days([timezone.now().date() - dt.timedelta(days=n) for n in (100, 101, 102)])
+    moments = [timezone.now() - dt.timedelta(days=n) for n in (100, 101, 102)]
+    partitions.create_days([moment.date() for moment in moments])
+    for moment in moments:
+        UsabilityMetric.objects.create(
+            student_id="p1", app_name=APP, metric_type="click", metric_value=1, timestamp=moment
+        )
     with connection.cursor() as cursor:
-        cursor.execute(f"CREATE VIEW report AS TABLE {partitions.partition_name(days[0])}")
+        cursor.execute("SELECT tableoid::regclass::text FROM usability_metrics ORDER BY timestamp LIMIT 1")
+        cursor.execute(f"CREATE VIEW report AS TABLE {cursor.fetchone()[0]}")
 
 
 @pytest.fixture
@@ -485,6 +489,33 @@ def test_row_that_cannot_be_deleted_is_reported_by_its_constraint_and_keeps_no_o
     (reason,) = [one.reason for one in caplog.records if one.msg == "duty_failed"]
     assert '"reviewed"' in reason
     assert str(kept.pk) not in reason
+
+
+def test_old_rows_are_deleted_at_full_pace_while_one_kind_fails(room, monkeypatch):
+    monkeypatch.setattr("usability.worker.duties.OLD_ROWS_A_CALL", 1)
+    monkeypatch.setattr("usability.xapi.store.delete_older_than", Mock(side_effect=IntegrityError))
+    now = timezone.now()
+    for _ in range(2):
+        StudentAccess.objects.create(student_id="p1", action="export", at=now - dt.timedelta(days=800))
+    duties = Duties(now)
+
+    for seconds in (0, 3):
+        with pytest.raises(IntegrityError):
+            all_turns(duties, room, now + dt.timedelta(seconds=seconds), held=[0])
+
+    assert not StudentAccess.objects.exists()
+
+
+def test_student_who_cannot_be_erased_does_not_keep_expired_metrics(room, monkeypatch):
+    monkeypatch.setattr("usability.worker.duties.erase_gone", Mock(side_effect=IntegrityError))
+    now = timezone.now()
+    partitions.create_days([now.date() - dt.timedelta(days=100)])
+    Lesson(room, now - dt.timedelta(days=100)).answers("p1", "+").store()
+
+    with pytest.raises(IntegrityError):
+        upkeep(now)
+
+    assert not UsabilityMetric.objects.exists()
 
 
 def test_hourly_duty_that_comes_back_after_a_lost_connection_fails_again_at_once(undroppable_day, room):
@@ -530,7 +561,7 @@ def test_day_that_cannot_be_dropped_fails_upkeep_but_keeps_nothing_else(undroppa
 
 
 def test_upkeep_only_worker_reports_a_failing_duty_and_does_the_others(
-    undroppable_day, run_upkeep_only_worker
+    undroppable_day, run_upkeep_only_worker, caplog
 ):
     StudentAccess.objects.create(
         student_id="s-1", action="export", at=timezone.now() - dt.timedelta(days=800)
@@ -539,6 +570,7 @@ def test_upkeep_only_worker_reports_a_failing_duty_and_does_the_others(
     run_upkeep_only_worker()
 
     assert REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "upkeep"}) == 1
+    assert ["view report" in one.reason for one in caplog.records if one.msg == "duty_failed"] == [True]
     assert not StudentAccess.objects.exists()
 
 

@@ -419,7 +419,7 @@ def totals_of(
 ) -> Totals:
     """Return the totals by metric type of the given students.
 
-    Answers and hints are counted, because their values are a verdict and a level. Other values are summed.
+    Values are summed, except those that are not amounts (see `_TOTALS`).
     """
     parts, params = _activity_sql(student_ids, since, until, app_name, within)
     rows = _fetch_all(_TOTALS.format(by="metric_type", parts=parts), params)

@@ -152,7 +152,13 @@ def _drop_day(day: dt.date, kept: dt.date) -> None:
             cursor.execute(f"DROP TABLE IF EXISTS {partition_name(day)}")
         else:  # a chunk may span more than its first day, and can only be dropped whole
             end = dt.datetime.combine(kept, dt.time(), tzinfo=dt.UTC)
-            cursor.execute(f"SELECT drop_chunks('{TABLE}', older_than => %s::timestamptz)", [end])
+            cursor.execute(
+                "SELECT drop_chunks(%(table)s::regclass, older_than => range_end, newer_than => range_start)"
+                " FROM timescaledb_information.chunks"
+                " WHERE hypertable_schema = current_schema AND hypertable_name = %(table)s::text"
+                " AND (range_start AT TIME ZONE 'UTC')::date = %(day)s AND range_end <= %(end)s",
+                {"table": TABLE, "day": day, "end": end},
+            )
 
 
 def summarise_new_pages() -> int:

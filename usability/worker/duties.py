@@ -160,9 +160,8 @@ class Duties:
             )
         for name in self._done_at.keys() - duties.keys():  # these duties have moved to another worker
             FAILING.labels(name).set(0)
-            del self._done_at[
-                name
-            ]  # if it comes back, as after a lost connection, find out at once whether it fails
+            # If it comes back, as after a lost connection, find out at once whether it still fails.
+            del self._done_at[name]
         # A last run in the future means that the clock was set back. `abs` keeps the duty from waiting until
         # that time comes again.
         overdue = {name: abs(now - self._done_at[name]) - every for name, (every, _) in duties.items()}
@@ -264,6 +263,7 @@ class Duties:
         return effects.measure_due(now=now, among=due[:EPISODES_A_STEP])
 
     def _forget_old_rows(self, now: dt.datetime) -> int:
+        self._has_old_rows = True  # if one kind fails, the others must still be deleted at full pace
         self._has_old_rows = forget_old_rows(now)
         return int(self._has_old_rows)
 
@@ -283,7 +283,9 @@ def _cause_of(error: DatabaseError) -> dict[str, str]:
     """Return the type of PostgreSQL's error, and its message if that names only tables and constraints, never a value."""
     cause = error.__cause__ or error
     fields = {"error": type(cause).__name__}
-    if isinstance(cause, psycopg.IntegrityError | DependentObjectsStillExist | InsufficientPrivilege):
+    if isinstance(cause, DependentObjectsStillExist):
+        fields["reason"] = cause.diag.message_detail or ""
+    elif isinstance(cause, psycopg.IntegrityError | InsufficientPrivilege):
         fields["reason"] = cause.diag.message_primary or ""
     return fields
 
@@ -303,16 +305,17 @@ def upkeep(now: dt.datetime) -> int:
     Returns the number of changes. Nothing is deleted while the clock is not trusted.
     """
     today = now.astimezone(dt.UTC).date()
-    changed = len(partitions.ensure_partitions(today))
     if not is_clock_trusted(now):
-        return changed
-    deletions = (
+        return len(partitions.ensure_partitions(today))
+    steps = (
         lambda: erase_gone(since=now - CONCLUSIONS_KEPT),
         lambda: queue.forget_old(now),
+        # These come last, because a long query of the metrics can lock them out.
+        lambda: len(partitions.ensure_partitions(today)),
         lambda: len(partitions.drop_expired(today)),
         hours.drop_expired,
     )
-    return changed + sum(run_each(deletions))
+    return sum(run_each(steps))
 
 
 def forget_old_rows(now: dt.datetime) -> bool:
