@@ -512,7 +512,9 @@ def test_restart_after_a_failed_fsync_does_not_recover_the_batch_from_the_page_c
             journal.add(b"\0kept", 1, 1)
             journal.sync()
             pool.fill()
-            journal.add(b"\0never on the disk" * 10_000, 2, 1)
+            # Larger than one request to the device. The first begins in a block that exists, and some kernels'
+            # loop devices report such a partial write as a success.
+            journal.add(b"\0never on the disk" * 300_000, 2, 1)
             with pytest.raises(DiskFailed):
                 journal.sync()
         pool.free()
