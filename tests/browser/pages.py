@@ -43,7 +43,6 @@ PAGE = (
   <button id="late">Think</button> <button id="key">7</button> <ul id="list"></ul>
   <p id="widget"><b id="slotted">Which is more?</b></p> <p id="wrapped">
                               <span>Next</span></p>
-  <form id="matches"><input name="matches" type="hidden"><button id="pair" type="button">Pair</button></form>
 </main>"""
     + "<p>.</p>" * 100
     + "</html>"

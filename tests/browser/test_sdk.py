@@ -563,7 +563,6 @@ RAGE: dict[str, tuple[Act, int]] = {
     "a field being selected": (selecting("#answer"), 0),
     "where repeating is expected": (clicks("#again", 5), 0),
     "where nothing is watched": (clicks("#unwatched", 5), 0),
-    "in a form whose names hide a method": (clicks("#pair", 3), 1),
     "a button in a web component": (clicks("#inner-nothing", 3), 1),
     "plus in a web component": (clicks("#inner-plus", 3), 0),
     "a web component that is labelled next": (clicks("#wrapped button", 3), 0),
@@ -618,6 +617,25 @@ def test_rage_dead_and_error_clicks_are_classified_correctly(
         comes_to(app, students[name], {"completion": 1, kind: expected})
         page = pages[name]
         page.close()
+
+
+def test_element_named_matches_does_not_stop_the_counting(app: AppSite, context: BrowserContext) -> None:
+    """It becomes `window.matches`, and hides the method of that name on its form."""
+    student = pupil()
+    page = app.open(context, student)
+    page.locator("#answer").focus()  # first, because Playwright's selectors trip over the name too
+    page.evaluate(
+        """() => {
+          const [field, form] = [document.activeElement, document.createElement("form")];
+          field.replaceWith(form);
+          form.append(Object.assign(field, { id: "matches" }));
+          field.focus();
+        }"""
+    )
+
+    page.keyboard.type("abc")
+
+    comes_to(app, student, {"keypress": 3})
 
 
 def test_dead_click_records_its_item_and_element(app: AppSite, context: BrowserContext) -> None:
