@@ -290,6 +290,17 @@ def test_search_is_logged_for_every_student_that_it_finds(operator, classroom):
     assert sorted(StudentAccess.objects.values_list("student_id", flat=True)) == ["s-0", "s-2"]
 
 
+def test_question_before_an_erasure_is_logged_because_it_names_the_students(operator, classroom):
+    pupil = Student.objects.get(student_id="s-1")
+
+    operator.post(
+        reverse("admin:usability_student_changelist"),
+        {"action": "erase_data", "_selected_action": [pupil.pk]},
+    )
+
+    assert list(StudentAccess.objects.values_list("student_id", "action")) == [("s-1", "view_student")]
+
+
 @pytest.mark.parametrize(
     "address",
     [

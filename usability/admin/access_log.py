@@ -28,7 +28,7 @@ class AccessLoggedAdmin(admin.ModelAdmin):
     ) -> HttpResponse:
         """Log the access and render the row's page."""
         if (row := kwargs.get("obj")) is not None:
-            self._log(request, [self.student_id_of(row)])
+            self.log_look(request, [self.student_id_of(row)])
         return super().render_change_form(request, context, *args, **kwargs)
 
     def history_view(
@@ -37,7 +37,7 @@ class AccessLoggedAdmin(admin.ModelAdmin):
         """Render the row's history, which names the student, and log the access."""
         answer = super().history_view(request, object_id, extra_context)
         if (row := _from_context(answer, "object")) is not None:
-            self._log(request, [self.student_id_of(row)])
+            self.log_look(request, [self.student_id_of(row)])
         return answer
 
     def changelist_view(
@@ -48,10 +48,11 @@ class AccessLoggedAdmin(admin.ModelAdmin):
         if (shown := _from_context(answer, "cl")) is not None:
             student_ids = {self.student_id_of(row) for row in shown.result_list} - {None}
             if shown.query.strip() or self.lists_free_text or len(student_ids) == 1:
-                self._log(request, student_ids)
+                self.log_look(request, student_ids)
         return answer
 
-    def _log(self, request: HttpRequest, student_ids: Iterable[str | None]) -> None:
+    def log_look(self, request: HttpRequest, student_ids: Iterable[str | None]) -> None:
+        """Record that the user was shown these students. None, for a row about a whole class, is skipped."""
         services.log_accesses(request.user, student_ids=filter(None, student_ids), action=self.look)
 
 

@@ -404,6 +404,7 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
                     f"These are the first {len(pupils)} of {chosen} selected. Repeat the action for the rest.",
                 )
             title = "Erase all data of " + ("1 pupil" if len(pupils) == 1 else f"{len(pupils)} pupils")
+            self.log_look(request, [pupil.student_id for pupil in pupils])
             return self.question(request, "admin/usability/erase.html", title, pupils)
         ends_s = time.monotonic() + ERASE_S
         for number, pupil in enumerate(pupils):
