@@ -140,7 +140,7 @@ def drop_expired(today: dt.date, *, keep_days: int = RETENTION_DAYS) -> list[dt.
         run_each(partial(_drop_day, day, kept) for day in expired)
     except OperationalError as error:
         is_locked = isinstance(error.__cause__, LockNotAvailable | DeadlockDetected)
-        if not is_locked or (kept - existing_days()[0]).days > OVERDUE_DAYS:
+        if not is_locked or (kept - expired[0]).days > OVERDUE_DAYS:
             raise
     return sorted(set(expired).difference(existing_days())) if expired else []
 
