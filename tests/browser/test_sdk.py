@@ -363,9 +363,8 @@ def test_taps_on_a_game_that_cancels_their_clicks_count_as_movement(app: AppSite
 
         page.touchscreen.tap(100, 400)
         settled(page)
-        before = app.stored(student).get(
-            "mouse_movement", 0
-        )  # from where the browser believes the mouse to be
+        # The first tap counts from where the browser believes the mouse to be.
+        before = app.stored(student).get("mouse_movement", 0)
 
         page.touchscreen.tap(130, 440)
 

@@ -352,7 +352,8 @@ def test_double_tap_does_not_hit_the_undo_that_appears_under_the_finger(
     assert live.evaluate("taps") == taps
 
 
-def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live: Page) -> None:
+def cover_a_button_with_undo(live: Page) -> tuple[float, float]:
+    """Bring up an undo button, scroll another student's button behind it, and return a point on both."""
     live.route("**/fragment/", lambda picture: picture.fulfill(status=204))
     live.locator("#rest button").first.dispatch_event("click")
     box = live.get_by_role("button", name="Undo").bounding_box()
@@ -360,8 +361,13 @@ def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live:
     live.locator("#rest button").nth(1).evaluate(
         f"(one) => scrollBy(0, one.getBoundingClientRect().y - {box['y']})"
     )
+    return box["x"] + box["width"] - 10, box["y"] + 20
+
+
+def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live: Page) -> None:
+    x, y = cover_a_button_with_undo(live)
     live.evaluate("window.taps = 0; addEventListener('htmx:before:request', () => { taps += 1; })")
-    x, y, began_s = box["x"] + box["width"] - 10, box["y"] + 20, time.time()
+    began_s = time.time()
 
     click_in_time(live, x, y, times=1, apart_ms=0, began_s=began_s)
     expect(live.locator("#toasts")).to_contain_text("Undone")
@@ -375,19 +381,13 @@ def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live:
 def test_tap_that_just_misses_an_expiring_toast_does_not_hit_the_button_behind_it(
     live: Page, after_s: float, taps: int
 ) -> None:
-    live.route("**/fragment/", lambda picture: picture.fulfill(status=204))
     live.evaluate(
         """window.taps = 0; addEventListener("htmx:before:request", () => { taps += 1; });
         new MutationObserver(() => { window.changedAt = performance.timeOrigin + performance.now(); })
           .observe(toasts, { childList: true })"""
     )
-    live.locator("#rest button").first.dispatch_event("click")
-    box = live.get_by_role("button", name="Undo").bounding_box()
-    live.locator("#rest button").nth(1).evaluate(
-        f"(one) => scrollBy(0, one.getBoundingClientRect().y - {box['y']})"
-    )
+    x, y = cover_a_button_with_undo(live)
     expect(live.locator(".toast")).to_have_count(0, timeout=20_000)
-    x, y = box["x"] + box["width"] - 10, box["y"] + 20
     assert live.evaluate("([x, y]) => document.elementFromPoint(x, y).matches('#rest button')", [x, y])
 
     click_in_time(live, x, y, times=1, apart_ms=0, began_s=live.evaluate("changedAt") / 1000 + after_s)

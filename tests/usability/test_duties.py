@@ -535,9 +535,8 @@ def run_upkeep_only_worker(settings, monkeypatch) -> Callable[[], None]:
     settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False, metrics_addr=None)
     run_in_threads = AsyncMock()
     monkeypatch.setattr(usability_worker, "_run_in_threads", run_in_threads)
-    monkeypatch.setattr(
-        usability_worker.connections, "close_all", Mock()
-    )  # that would end the test's transaction
+    # After a failed duty, closing the connection would end the test's transaction.
+    monkeypatch.setattr(usability_worker.connections, "close_all", Mock())
 
     def run() -> None:
         call_command("usability_worker")
