@@ -1139,6 +1139,22 @@ def test_shadow_counting_starts_with_the_class_that_has_waited_longest(room, ali
     assert ShadowCount.objects.values("classroom").distinct().count() == 2
 
 
+def test_class_whose_shadow_count_fails_holds_up_no_other_and_fails_the_command(
+    room, alice, begin, monkeypatch
+):
+    Classroom.objects.create(school=room.school, name="7C")
+    broken, healthy = Classroom.objects.order_by("pk").values_list("pk", flat=True)
+    profile = save_version(who=alice, classroom=None, state="shadow", changes={})
+    DetectorProfile.objects.filter(pk=profile.pk).update(state_at=timezone.now() - 60 * MINUTE)
+    monkeypatch.setattr(os, "nice", lambda _increment: None)
+    monkeypatch.setattr(rows, "count_of", lambda classroom_id, *_: 0 // (classroom_id != broken))
+
+    with pytest.raises(CommandError, match="1 of the shadow counts failed"):
+        command("--work")
+
+    assert list(ShadowCount.objects.values_list("classroom", flat=True)) == [healthy]
+
+
 def test_global_shadow_profile_skips_a_class_with_its_own_profile(room, alice, begin):
     save_version(who=alice, classroom=room, changes={})
     common = save_version(who=alice, classroom=None, state="shadow", changes={})

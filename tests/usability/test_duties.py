@@ -2,6 +2,7 @@
 
 import datetime as dt
 import itertools
+import shutil
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -51,6 +52,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.selectors import activity
+from usability.services.profiles import save_version
 from usability.snapshots import AGAIN_AFTER, Window, take_imported, take_missed, take_snapshot, window_before
 from usability.storage import hours, partitions
 from usability.storage.partitions import existing_days, partition_name
@@ -336,6 +338,25 @@ def test_hourly_rollup_reports_a_duty_failure_only_at_its_shortest_step(room, mo
         all_turns(duties, room, now + dt.timedelta(minutes=1), held=[0])
 
     assert REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "hours"}) == 1
+
+
+def test_shadow_duty_fails_while_work_is_left_from_a_failed_process(room, alice, monkeypatch):
+    now = timezone.now()
+    profile = save_version(who=alice, classroom=None, state="shadow", changes={})
+    DetectorProfile.objects.filter(pk=profile.pk).update(state_at=now - dt.timedelta(hours=1))
+    monkeypatch.setattr("sys.executable", shutil.which("false"))
+    duties, minutes = Duties(now), itertools.count()
+
+    def is_failing() -> bool:
+        later = now + dt.timedelta(minutes=next(minutes))
+        all_turns(duties, room, later, held=[0])
+        return REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "shadows"}) == 1
+
+    eventually(is_failing)
+    assert is_failing()
+
+    profile.delete()
+    assert not is_failing()
 
 
 def test_global_duties_are_skipped_without_the_first_partition(room, alice, raised):

@@ -14,16 +14,21 @@ REST_S = 60.0
 
 
 class BackTestProcess:
-    """A worker's supervisor of at most one `manage.py backtest --work` process at a time."""
+    """A worker's supervisor of at most one `manage.py backtest --work` process at a time.
+
+    `has_failed` tells whether the last process that `is_free` found ended had failed.
+    """
 
     def __init__(self) -> None:
+        self.has_failed = False
         self._process: subprocess.Popen[bytes] | None = None
         self._rests_until_s = float("-inf")
 
     def is_free(self) -> bool:
         """Return whether a process may be started: none is running, and none has failed in the last minute."""
         if self._process is not None and self._process.poll() is not None:
-            if self._process.returncode:
+            self.has_failed = self._process.returncode != 0
+            if self.has_failed:
                 log.warning("backtest_errand_failed", extra={"code": self._process.returncode})
                 self._rests_until_s = time.monotonic() + REST_S
             self._process = None

@@ -6,12 +6,15 @@ change nothing, because a silent student is forgotten after two hours.
 """
 
 import datetime as dt
+import logging
 import time
 import uuid
 from collections.abc import Iterator
 from operator import itemgetter
 
+from django.db import OperationalError
 from django.db.models import Max
+from psycopg.errors import QueryCanceled
 
 from usability.backtest import rows
 from usability.backtest.replay import Raised, replay
@@ -21,12 +24,18 @@ from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, ShadowCount
 from usability.policies import room_policies, to_ms
 
+log = logging.getLogger("gaia.backtest")
+
 WINDOW = dt.timedelta(minutes=15)
 # How long after the end of a window to wait for rows that are still in flight.
 GRACE = dt.timedelta(seconds=60)
 # After an outage, missed windows are only counted this far back.
 BACK = dt.timedelta(hours=24)
 WARM_UP = dt.timedelta(milliseconds=FORGET_MS)
+
+
+class CountsMissing(Exception):
+    """Some classrooms could not be counted. The log has the error of each."""
 
 
 def is_due(now: dt.datetime) -> bool:
@@ -38,14 +47,23 @@ def count_due(now: dt.datetime, *, limit_s: float = LIMIT_S) -> int:
     """Count the finished windows, and return the number of rows written. After `limit_s`, leave the rest for later.
 
     The classrooms that are furthest behind go first. Otherwise, if a round took longer than a window, the
-    first classrooms would be due again before the last had their turn.
+    first classrooms would be due again before the last had their turn. A classroom that fails stays in front,
+    so the others are counted before `CountsMissing` is raised.
     """
     deadline_s = time.monotonic() + limit_s
-    written = 0
+    written = failed = 0
     for profile, classroom, since, until in sorted(_due(now), key=itemgetter(2)):
         if time.monotonic() > deadline_s:
             break
-        written += _count_windows(profile, classroom, since, until, now)
+        try:
+            written += _count_windows(profile, classroom, since, until, now)
+        except Exception as error:
+            if isinstance(error, OperationalError) and not isinstance(error.__cause__, QueryCanceled):
+                raise  # an outage would recur for every classroom
+            log.exception("shadow_failed", extra={"profile": str(profile.pk), "classroom": str(classroom.pk)})
+            failed += 1
+    if failed:
+        raise CountsMissing(f"{failed} of the shadow counts failed; see `shadow_failed` in the log")
     return written
 
 

@@ -152,11 +152,11 @@ class Duties:
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (
                 BACK_TESTS_EVERY,
-                lambda: self._start_backtest_process(is_due=queue.is_waiting, now=now),
+                lambda: self._start_backtest_process("back-tests", is_due=queue.is_waiting, now=now),
             )
             duties["shadows"] = (
                 SHADOWS_EVERY,
-                lambda: self._start_backtest_process(is_due=shadow.is_due, now=now),
+                lambda: self._start_backtest_process("shadows", is_due=shadow.is_due, now=now),
             )
         for name in self._done_at.keys() - duties.keys():  # these duties have moved to another worker
             FAILING.labels(name).set(0)
@@ -272,10 +272,21 @@ class Duties:
         self._has_old_batch_ids = deleted == BATCH_IDS_A_CALL
         return deleted
 
-    def _start_backtest_process(self, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime) -> int:
-        """Start the back-test process if it has work to do and is not already running."""
-        if self._backtest_process.is_free() and is_due(now):
-            self._backtest_process.start()
+    def _start_backtest_process(
+        self, name: str, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime
+    ) -> int:
+        """Start the back-test process if it has work to do and is not already running.
+
+        The duty counts as failing while work is left over from a process that failed.
+        """
+        process = self._backtest_process
+        is_free = process.is_free()
+        if not ((is_free or process.has_failed) and is_due(now)):
+            return 0
+        if process.has_failed:
+            self._failed.add(name)
+        if is_free:
+            process.start()
         return 0
 
 

@@ -141,7 +141,10 @@ class Command(BaseCommand):
         os.nice(10)
         while queue.run_next(processes=processes, limit_s=limit_s):
             pass
-        shadow.count_due(timezone.now(), limit_s=limit_s)
+        try:
+            shadow.count_due(timezone.now(), limit_s=limit_s)
+        except shadow.CountsMissing as missing:
+            raise CommandError(str(missing)) from missing
 
     def _save(self, spec: BackTestSpec, state: str, *, is_for_all: bool) -> list[str]:
         classrooms = (None,) if is_for_all and len(spec.classroom_ids) != 1 else spec.classroom_ids
