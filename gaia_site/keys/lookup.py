@@ -199,8 +199,11 @@ def _read_all(credentials: Sequence[str]) -> list[_CacheEntry]:
                 _verify(secret, entry)
                 used.append(key.pk)
     if used:
-        with suppress(DatabaseError), transaction.atomic():  # keys must also work on a read-only database
-            _update_last_used(used, now)
+        try:
+            with transaction.atomic():
+                _update_last_used(used, now)
+        except DatabaseError as error:  # keys must also work on a read-only database
+            log.warning("key_use_not_recorded", error=type(error).__name__)
     return entries
 
 
