@@ -210,6 +210,19 @@ tests:
     alert_rule_test:
       - {alertname: GaiaAlertsLate, eval_time: 25m}
 
+  - name: a failover resets a worker a few times, and later one of its writes fails permanently
+    interval: 1m
+    input_series:
+      - {series: 'gaia_detection_resets_total{job="gaia-worker", instance="d"}', values: 0x4 6x14 6+2x20}
+    alert_rule_test:
+      - {alertname: GaiaDetectionResets, eval_time: 9m}
+      - {alertname: GaiaDetectionResets, eval_time: 12m}
+      - alertname: GaiaDetectionResets
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: gaia-worker, instance: d}
+            exp_annotations: {summary: The worker at d keeps starting over after database errors.}
+
   - name: an hourly job fails once, and later permanently
     interval: 1m
     input_series:

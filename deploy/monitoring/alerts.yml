@@ -128,6 +128,12 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: Some classes have no detection worker and get no alerts.}
+      # Such a worker takes its partitions again within seconds, so the alert above may never fire.
+      - alert: GaiaDetectionResets
+        expr: increase(gaia_detection_resets_total{job="gaia-worker"}[5m]) >= 4
+        for: 6m # longer than the window, so that a single unsteady failover does not fire this
+        labels: {severity: critical}
+        annotations: {summary: "The worker at {{ $labels.instance }} keeps starting over after database errors."}
       - alert: GaiaDetectionBehind
         expr: gaia_detection_backlog_seconds{job="gaia-worker"} > 2
         for: 2m

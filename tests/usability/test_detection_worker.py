@@ -113,6 +113,25 @@ def test_worker_backs_off_after_a_schema_error(room, monkeypatch):
     assert room.pk in worker.rooms
 
 
+def test_resets_are_counted_for_a_write_that_keeps_failing_but_only_once_for_an_outage(room, monkeypatch):
+    clock = Clock(begin_of_lesson())
+    worker = worker_at(clock)
+
+    def resets_in_three_steps(failing: str) -> float:
+        worker.step()
+        before = REGISTRY.get_sample_value("gaia_detection_resets_total")
+        with monkeypatch.context() as patch:
+            patch.setattr(failing, Mock(side_effect=OperationalError))
+            for _ in range(3):
+                clock.now += dt.timedelta(seconds=5)
+                with pytest.raises(OperationalError):
+                    worker.step()
+        return REGISTRY.get_sample_value("gaia_detection_resets_total") - before
+
+    assert resets_in_three_steps("usability.worker.ownership.advance_watermarks") == 3
+    assert resets_in_three_steps("usability.worker.ownership.renew") == 1
+
+
 def test_right_answers_raise_no_event(room):
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "+++++++++")

@@ -117,6 +117,9 @@ LEFT_OUT = Counter("gaia_detection_left_out_total", "Observations dropped becaus
 BROKEN = Counter(
     "gaia_detection_broken_rooms_total", "Classes whose detection failed and whose state is rebuilt"
 )
+RESETS = Counter(
+    "gaia_detection_resets_total", "Times that a database error made this worker discard its classes"
+)
 FENCED = Counter("gaia_detection_fenced_total", "Writes refused because the partition had another owner")
 
 
@@ -186,15 +189,15 @@ class Worker:
             log.warning("partition_fenced", extra={"worker": self.name, "why": str(fenced)})
             self.forget()
             return True
-        except ProgrammingError:
-            # The schema is of another version, as before `migrate`. Give up the partitions, or each retry
-            # would renew the leases and the classrooms would appear to be served.
+        except DatabaseError as error:
+            if self.held:  # An outage counts once, because its retries get no partitions.
+                RESETS.inc()
             self.forget()
-            self._renewals.last_s = self._monotonic_s() + SCHEMA_BACKOFF_S
-            ownership.release(self.name)
-            raise
-        except DatabaseError:
-            self.forget()
+            if isinstance(error, ProgrammingError):
+                # The schema is of another version, as before `migrate`. Give up the partitions, or each retry
+                # would renew the leases and the classrooms would appear to be served.
+                self._renewals.last_s = self._monotonic_s() + SCHEMA_BACKOFF_S
+                ownership.release(self.name)
             raise
 
     def forget(self) -> None:
