@@ -6,10 +6,14 @@ import json
 import random
 import re
 from io import StringIO
+from itertools import product
+from math import isnan
 from pathlib import Path
 
 import pytest
 from django.core.management import CommandError, call_command
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from tests.detection.lesson import Pupil, signals_of
 from usability.detection.practice import KEPT_SKILLS
@@ -122,6 +126,16 @@ def test_scores_of_the_first_student_are_those_of_the_production_detector():
     ]
 
 
+@given(st.text("+-", min_size=4, max_size=12))
+@example("-----+")  # the score falls below the threshold, but the signal stays raised
+def test_first_student_is_flagged_exactly_while_the_production_signal_is_raised(marks):
+    signals = signals_of(BY_NAME["wheel_spin_risk"], Pupil().answers(marks, skill="fractions"))
+
+    *_, last = scores([sequence("0", marks)])
+
+    assert last.is_flagged is (bool(signals) and signals[-1].raised)
+
+
 def test_score_is_higher_at_a_skill_that_earlier_students_found_hard():
     def score_after(earlier: str) -> float:
         *_, last = scores([*[sequence("earlier", earlier)] * 20, sequence("last", "-+--")])
@@ -185,12 +199,12 @@ def test_only_decided_pairs_are_evaluated_and_only_until_mastery():
     assert len(collector.judged(6)) <= len(collector.judged(4))
 
 
-def collected(**marks_by_skill: str) -> Collector:
-    """Return a collector of one student's attempts, in which the score after attempt k is k / 100."""
+def collected(students: int = 1, **marks_by_skill: str) -> Collector:
+    """Return a collector of identical students, who are always flagged and whose score after attempt k is k / 100."""
     collector = Collector()
-    for skill, marks in marks_by_skill.items():
+    for place, (skill, marks) in product(range(students), marks_by_skill.items()):
         for k, mark in enumerate(marks, start=1):
-            collector.add(Score("0", skill, k, k / 100, mark == "+", 0))
+            collector.add(Score("0", skill, k, k / 100, mark == "+", place, is_flagged=True))
     return collector
 
 
@@ -215,11 +229,11 @@ def test_pair_is_judged_by_its_score_after_k_attempts_and_its_outcome_after_ten(
 
 
 def test_skills_of_one_student_are_resampled_together():
-    judged = collected(fractions="-" * 10, ratios="--+++").judged(4)
+    judged = collected(students=2, fractions="-" * 10, ratios="--+++").judged(4)
 
-    found = quality(judged, k=4, resamples=30, seed=1, threshold=0.01)
+    found = quality(judged, k=4, resamples=30, seed=1)
 
-    assert (found.pairs, found.students) == (2, 1)
+    assert (found.pairs, found.students) == (4, 2)
     assert found.precision.low == found.precision.high == 0.5
 
 
@@ -274,19 +288,27 @@ def test_auc_is_nan_without_both_outcomes(judged):
 
 
 def test_bootstrap_resamples_whole_students():
-    """With one student, every resample is the original data, so the interval has no width."""
-    judged = [Sample("1", index % 7, index % 3 == 0) for index in range(40)]
+    """With identical students, every resample is the original data, so the interval has no width."""
+    judged = [Sample(student, index % 7, index % 3 == 0) for student in "12" for index in range(40)]
 
     auc = quality(judged, k=4, resamples=30, seed=5).auc
 
     assert auc.low == pytest.approx(auc.value) == auc.high
 
 
+def test_a_single_student_gives_no_interval():
+    judged = [Sample("1", index % 7, index % 3 == 0) for index in range(40)]
+
+    auc = quality(judged, k=4, resamples=30, seed=5).auc
+
+    assert (isnan(auc.low), isnan(auc.value), isnan(auc.high)) == (True, False, True)
+
+
 def test_bootstrap_interval_of_a_share_is_the_binomial_95_percent_interval():
     """Of 100 fair draws, 40 to 60 succeed with a probability of 95 %."""
-    judged = [Sample(f"{index}", index % 2, is_spinning=True) for index in range(100)]
+    judged = [Sample(f"{index}", 0, is_spinning=True, is_flagged=index % 2 == 1) for index in range(100)]
 
-    flagged = quality(judged, k=4, resamples=4000, seed=1, threshold=0.5).flagged
+    flagged = quality(judged, k=4, resamples=4000, seed=1).flagged
 
     assert (flagged.low, flagged.value, flagged.high) == pytest.approx((0.4, 0.5, 0.6), abs=0.011)
 
@@ -310,7 +332,7 @@ def test_sequence_without_problem_ids_is_read_as_a_spreadsheet_pads_it(tmp_path)
 
 
 def test_bootstrap_is_repeatable_for_a_seed():
-    judged = [Sample(f"{index // 4}", index % 7, index % 3 == 0) for index in range(80)]
+    judged = [Sample(f"{index // 4}", index % 7, index % 3 == 0, index % 7 > 0) for index in range(80)]
 
     assert quality(judged, k=4, resamples=30, seed=5) == quality(judged, k=4, resamples=30, seed=5)
     assert quality(judged, k=4, resamples=30, seed=5) != quality(judged, k=4, resamples=30, seed=6)
@@ -412,10 +434,10 @@ def test_json_list_is_not_mistaken_for_a_sequence_file(tmp_path):
         list(read_metrics(path))
 
 
-def test_precision_and_recall_are_measured_at_the_threshold():
-    judged = [Sample(f"{index}", index / 10, index in {4, 5, 8, 9}) for index in range(10)]
+def test_precision_and_recall_are_those_of_the_flagged_pairs():
+    judged = [Sample(f"{index}", index / 10, index in {4, 5, 8, 9}, index >= 7) for index in range(10)]
 
-    found = quality(judged, k=4, resamples=50, seed=1, threshold=0.7)
+    found = quality(judged, k=4, resamples=50, seed=1)
 
     assert found.precision.value == pytest.approx(2 / 3)
     assert found.recall.value == pytest.approx(2 / 4)

@@ -24,15 +24,16 @@ from usability.detection.skill_detector import Standing
 from usability.recordings.formats import Sequence
 
 JUDGED_AFTER = (4, 5, 6)
-OPERATING_SCORE = DETECTOR.Params().score
-"""The default score at and above which the detector fires."""
 
 type Pair = tuple[str, int, str]
 
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """The score after a student's `k`-th attempt at a skill. `place` is the index of the sequence in its file."""
+    """The score after a student's `k`-th attempt at a skill. `place` is the index of the sequence in its file.
+
+    `is_flagged` tells whether the detector's signal is then raised, with the default parameters.
+    """
 
     student: str
     skill: str
@@ -40,6 +41,7 @@ class Score:
     score: float
     correct: bool
     place: int
+    is_flagged: bool = False
 
     @property
     def pair(self) -> Pair:
@@ -60,6 +62,7 @@ class Sample:
     student: str
     score: float
     is_spinning: bool
+    is_flagged: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +76,7 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class Quality:
-    """The score's quality after `k` attempts: ROC AUC, and precision, recall and flagged share at the threshold."""
+    """The score's quality after `k` attempts: ROC AUC, and precision, recall and flagged share of the signal."""
 
     k: int
     pairs: int
@@ -87,16 +90,27 @@ class Quality:
 
 def scores(sequences: Iterable[Sequence]) -> Iterator[Score]:
     """Yield the score after each attempt, in file order."""
-    norms = NO_NORMS
+    norms, params = NO_NORMS, DETECTOR.Params()
     for place, sequence in enumerate(sequences):
-        practice = NO_PRACTICE
+        practice, flagged_skill = NO_PRACTICE, None
         # Counted here, because the detector only remembers a limited number of skills.
         tries: Counter[str] = Counter()
         for attempt in sequence.attempts:
             practice = practice.after(attempt.skill, correct=attempt.correct, norms=norms)
             tries[attempt.skill] += 1
-            score = Standing(attempt.skill, practice, norms).score()
-            yield Score(sequence.student, attempt.skill, tries[attempt.skill], score, attempt.correct, place)
+            standing = Standing(attempt.skill, practice, norms)
+            # A raised signal lasts down to a lower score, so no single threshold reproduces it.
+            finding = DETECTOR.evaluate(standing, params, is_raised=attempt.skill == flagged_skill)
+            flagged_skill = attempt.skill if finding else None
+            yield Score(
+                student=sequence.student,
+                skill=attempt.skill,
+                k=tries[attempt.skill],
+                score=standing.score(),
+                correct=attempt.correct,
+                place=place,
+                is_flagged=finding is not None,
+            )
         norms = learned(norms, practice)
 
 
@@ -104,7 +118,7 @@ class Collector:
     """An accumulator of scores that determines which pairs are decided."""
 
     def __init__(self) -> None:
-        self._scores: dict[Pair, list[float]] = defaultdict(list)
+        self._scores: dict[Pair, list[Score]] = defaultdict(list)
         self._runs: dict[Pair, int] = defaultdict(int)
         self._mastered_at: dict[Pair, int] = {}
 
@@ -113,7 +127,7 @@ class Collector:
         pair = score.pair
         if score.k > SPINNING_AFTER:
             return
-        self._scores[pair].append(score.score)
+        self._scores[pair].append(score)
         self._runs[pair] = self._runs[pair] + 1 if score.correct else 0
         if self._runs[pair] >= MASTERY_RUN:
             self._mastered_at.setdefault(pair, score.k)
@@ -122,31 +136,27 @@ class Collector:
         """Return the decided pairs that had at least `k` attempts and were not mastered by then."""
         found = []
         for pair, kept in self._scores.items():
-            student, place, _ = pair
             mastered_at = self._mastered_at.get(pair)
             is_decided = mastered_at is not None or len(kept) >= SPINNING_AFTER
             if is_decided and len(kept) >= k and (mastered_at is None or mastered_at > k):
-                found.append(Sample(f"{student} at {place}", kept[k - 1], mastered_at is None))
+                then = kept[k - 1]
+                found.append(Sample(str(then.place), then.score, mastered_at is None, then.is_flagged))
         return found
 
 
-def quality(
-    judged: list[Sample], *, k: int, resamples: int, seed: int, threshold: float = OPERATING_SCORE
-) -> Quality:
-    """Compute the quality after `k` attempts at `threshold`.
+def quality(judged: list[Sample], *, k: int, resamples: int, seed: int) -> Quality:
+    """Compute the quality after `k` attempts.
 
-    A statistic is NaN if an outcome it needs never occurs.
+    A statistic is NaN if an outcome it needs never occurs. So is an interval without two students to resample.
     """
     ordered = _by_score(judged)
     students = sorted({each.student for each in judged})
     rng = random.Random(seed)
-    whole = _statistics(ordered, dict.fromkeys(students, 1), threshold)
-    resampled = []
-    for _ in range(resamples):
-        weights: dict[str, int] = defaultdict(int)
-        for student in rng.choices(students, k=len(students)) if students else ():
-            weights[student] += 1
-        resampled.append(_statistics(ordered, weights, threshold))
+    whole = _statistics(ordered, dict.fromkeys(students, 1))
+    resampled = [
+        _statistics(ordered, Counter(rng.choices(students, k=len(students))))
+        for _ in range(resamples if len(students) > 1 else 0)
+    ]
     auc, precision, recall, flagged = (
         _interval(value, [each[place] for each in resampled]) for place, value in enumerate(whole)
     )
@@ -170,9 +180,7 @@ def _by_score(judged: list[Sample]) -> list[list[Sample]]:
     return [groups[score] for score in sorted(groups)]
 
 
-def _statistics(
-    ordered: list[list[Sample]], weights: dict[str, int], threshold: float
-) -> tuple[float, float, float, float]:
+def _statistics(ordered: list[list[Sample]], weights: dict[str, int]) -> tuple[float, float, float, float]:
     """Return the AUC, precision, recall and flagged share, weighting each student by `weights`.
 
     The AUC is the probability that a wheel-spinning pair scores higher than another pair, with ties counting
@@ -183,6 +191,9 @@ def _statistics(
         spinning = others = 0
         for sample in group:
             weight = weights.get(sample.student, 0)
+            if sample.is_flagged:
+                flagged += weight
+                hits += weight * sample.is_spinning
             if sample.is_spinning:
                 spinning += weight
             else:
@@ -190,9 +201,6 @@ def _statistics(
         wins += spinning * (below + others / 2)
         below += others
         spinning_total += spinning
-        if group[0].score >= threshold:
-            hits += spinning
-            flagged += spinning + others
     nan = float("nan")
     return (
         wins / (spinning_total * below) if spinning_total and below else nan,
