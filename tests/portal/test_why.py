@@ -66,6 +66,28 @@ def test_explanation_shows_the_rules_and_numbers_for_the_minute(as_alice, classr
     assert f'value="{lesson:%Y-%m-%dT%H:%M}"' in page
 
 
+def test_rules_that_are_turned_off_are_named_unless_they_are_off_by_default(
+    as_alice, alice, classroom, lesson
+):
+    off = {"error_streak": {"enabled": False}, "recovered": {"enabled": False}}
+    save_version(who=alice, classroom=classroom, changes={"parameters": off})
+
+    answer = asked(as_alice, classroom, lesson)
+
+    ((app_name, rules),) = answer.context["why"]["answers"].off.items()
+    assert rules == ["Several wrong answers in a row"]
+    assert f"Turned off for {app_name}" in answer.text
+
+
+def test_work_from_before_the_enrolment_is_not_said_to_be_missing(as_alice, classroom, lesson):
+    UsabilityMetric.objects.update(classroom=None)
+
+    page = asked(as_alice, classroom, lesson).text
+
+    assert "while the pupil was in no class" in page
+    assert "No work had arrived" not in page
+
+
 def test_student_who_went_on_in_another_app_is_said_to_have_left_only_the_first(as_alice, classroom, lesson):
     store_answers(classroom, [lesson - dt.timedelta(minutes=30)], app_name="warm-up", metric_value=1.0)
 

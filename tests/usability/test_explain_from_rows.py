@@ -43,8 +43,12 @@ def in_class(lesson: Lesson, seconds: float, *, who, student_id: str = "p1", now
 
 
 def accuracy(found):
-    """Return the one accuracy explanation that is not below its threshold."""
-    (one,) = [each for each in found.explanations if each.family == "accuracy" and each.status != "below"]
+    """Return the one accuracy explanation whose rule is neither off nor below its threshold."""
+    (one,) = [
+        each
+        for each in found.explanations
+        if each.family == "accuracy" and each.status not in ("below", "off")
+    ]
     return one
 
 

@@ -146,6 +146,25 @@ def test_metrics_that_arrived_too_late_to_count_are_reported(lesson, alice, behi
     assert told == [False, is_told]
 
 
+@pytest.mark.parametrize(
+    ("student_id", "metric_type", "delay_s", "told"),
+    [
+        ("p1", "answer", 20, {"unordered_rows"}),
+        ("p1", "answer", 5, set()),
+        ("p1", "answer", 700, {"ignored_rows"}),
+        ("p1", "keypress", 20, set()),
+        ("p2", "answer", 20, set()),
+    ],
+    ids=["overtaken", "in order", "too old", "a count", "a classmate"],
+)
+def test_outcomes_that_were_overtaken_are_reported(lesson, alice, student_id, metric_type, delay_s, told):
+    lesson.does(40, student_id, "answer", 1)
+    lesson.does(50 - delay_s, student_id, metric_type, delay_s=delay_s)
+    UsabilityMetric.objects.bulk_create(lesson.rows)
+
+    assert set(explained(lesson, 60, alice).not_known) == {"pauses", *told}
+
+
 # ---------------------------------------------------------------- the admin's link
 
 

@@ -73,8 +73,9 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
                 "What could not be reconstructed. `pauses`: past pauses of the class are not stored. "
                 "`profile`: the settings have changed since. `late_rows`: some of the pupil's earlier "
                 "metrics arrived only later. `ignored_rows`: some arrived too late to raise a signal. "
-                "`earlier_rows`: there were too many "
-                "metrics to read them all. `deleted_rows`: the metrics are no longer retained."
+                "`unordered_rows`: some answers, errors, hints or completions arrived after later ones. "
+                "`classless_rows`: some arrived while the pupil was in no class. `earlier_rows`: there "
+                "were too many metrics to read them all. `deleted_rows`: the metrics are no longer retained."
             ),
         },
     ),
@@ -280,6 +281,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         "Why a teacher was or was not alerted about a pupil, for each class.",
         {
             "at": "The time that is explained.",
+            "classes": "Empty if the pupil was in no class that you may see. Without a class, nothing is detected.",
         },
     ),
     "Tally": (
@@ -296,7 +298,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         },
     ),
     "Why": (
-        "The state of one signal family, or of one rule that was below its threshold.",
+        "The state of one signal family, or of one rule that raised nothing.",
         {
             "status": (
                 "`interrupted`: an alert had interrupted the teacher. `listed`: an alert waited in "
@@ -304,7 +306,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
                 "`held`: the signal had not lasted long enough. `cooldown`: it came too "
                 "soon after one of its kind. `closing`: the episode was about to end. `elsewhere`: "
                 "the pupil was in another class's lesson. `lull`: most of the class had stopped too. "
-                "`below`: the rule was below its threshold. `gone`: the pupil counted as gone. "
+                "`below`: the rule was below its threshold. `off`: the rule is on by default, but "
+                "turned off here. `gone`: the pupil counted as gone. "
                 "`unknown`: nothing from those two hours counts in this class."
             ),
             "family": "The signal family, such as `accuracy` or `pause`.",

@@ -213,8 +213,7 @@ class _Room:
     def receive(self, observation: Observation) -> None:
         """Buffer an observation at its desk, unless it is late. Types in `plan.at_once` are also folded now."""
         plan = self.plans[observation.app_name]
-        late_ms = plan.profile.late_s * 1000
-        if observation.late or observation.received_ms - observation.at_ms > late_ms:
+        if ordering.is_too_late(observation, plan.profile):
             self.state.late += 1
             return
         key = (observation.student_id, observation.app_name)

@@ -31,13 +31,14 @@ Status = Literal[
     "lull",  # most of the class had also stopped as of `since_ms`; silence is ignored until `until_ms`
     "elsewhere",  # in another class's lesson since `since_ms`, so the student's activity counts there
     "below",  # the rule is below its threshold; `evidence` has the numbers
+    "off",  # the rule is on by default, but the profile turns it off
     "gone",  # the student counts as having left, after a long silence or the end of the lesson
     "unknown",  # there is no state for this student at that moment
 ]
 
 
 class Explanation(msgspec.Struct, frozen=True):
-    """The status of one signal family, or of one rule below its threshold. Times are Unix ms, or 0 if unset."""
+    """The status of one signal family, or of one rule that raised nothing. Times are Unix ms, or 0 if unset."""
 
     status: Status
     app_name: str = ""
@@ -115,7 +116,17 @@ def _explain_desk(
                     evidence=evidence,
                 )
             )
-    return explanations
+    return explanations + _turned_off(student.app_name, app_profile)
+
+
+def _turned_off(app_name: str, profile: Profile) -> list[Explanation]:
+    """Return the rules that could raise an alert by default, but are turned off in `profile`."""
+    turned_off = engine.compile_plan(profile).turned_off
+    return [
+        Explanation("off", app_name, listener.detector.family, listener.name)
+        for listener in engine.compile_plan(DEFAULT).enabled
+        if listener.name in turned_off and DEFAULT.episodes.weights.of(listener.detector.family)
+    ]
 
 
 def _explain_family(

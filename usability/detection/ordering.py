@@ -19,6 +19,7 @@ from usability.detection import engine
 from usability.detection.desk import Desk
 from usability.detection.kinds import HELP_REQUEST
 from usability.detection.observations import Observation
+from usability.detection.policy import Profile
 
 REORDER_MS = 1000
 GATHER_MS = 250
@@ -33,6 +34,11 @@ AT_ONCE_IDS = 16
 
 # The order in which one student's observations are folded.
 _fold_order = attrgetter("at_ms", "id")
+
+
+def is_too_late(observation: Observation, profile: Profile) -> bool:
+    """Return whether `observation` is marked late, or was older than the profile's `late_s` on receipt."""
+    return observation.late or observation.received_ms - observation.at_ms > profile.late_s * 1000
 
 
 def buffer(desk: Desk, observation: Observation) -> bool:

@@ -44,6 +44,13 @@ NOT_KNOWN = {
     "ignored_rows": gettext_lazy(
         "Some of the pupil’s work arrived too late to raise a signal. The app was offline for long, or its clock is wrong."
     ),
+    "unordered_rows": gettext_lazy(
+        "Some of the pupil’s answers or hints arrived after later ones, so they did not count. "
+        "The app sends them out of order, or the pupil used two devices."
+    ),
+    "classless_rows": gettext_lazy(
+        "Some of the pupil’s work arrived while the pupil was in no class, so it could not raise a signal."
+    ),
     "earlier_rows": gettext_lazy(
         "There was too much data in the previous two hours, so only the latest was used."
     ),
@@ -105,6 +112,7 @@ _ORDER = (
     "gone",
     "unknown",
     "below",
+    "off",
 )
 _FOR_COMPARISON = "reference"
 
@@ -138,10 +146,11 @@ class Below:
 
 @dataclass(frozen=True, slots=True)
 class Answers:
-    """Everything that the page says about one minute."""
+    """Everything that the page says about one minute. `off` has the names of the rules that are off, by app."""
 
     answers: tuple[Answer, ...]
     below: tuple[Below, ...]
+    off: dict[str, list[str]]
     resting: tuple[str, ...]
     not_known: tuple[str, ...]
 
@@ -180,19 +189,25 @@ def field_value(moment: datetime, *, is_exact: bool) -> str:
 def answers_of(class_why: ClassWhy) -> Answers:
     """Put the explanation for one class into words."""
     # "No data" says something about the student only if no metrics were deleted or ignored.
-    left_out = {"unknown"} if {"deleted_rows", "ignored_rows"} & set(class_why.not_known) else set()
+    had_rows = {"deleted_rows", "ignored_rows", "classless_rows"} & set(class_why.not_known)
+    left_out = {"unknown"} if had_rows else set()
     shown = [
         why for why in class_why.explanations if why.family != _FOR_COMPARISON and why.status not in left_out
     ]
     ordered = sorted(shown, key=lambda why: _ORDER.index(why.status))
+    off: dict[str, list[str]] = {}
+    for why in ordered:
+        if why.status == "off":
+            off.setdefault(why.app_name, []).append(words.detector(why.detector))
     return Answers(
         # Each of the student's apps reports a lesson in another class, in the same words.
-        answers=tuple(dict.fromkeys(_answer(why) for why in ordered if why.status != "below")),
+        answers=tuple(dict.fromkeys(_answer(why) for why in ordered if why.status not in ("below", "off"))),
         below=tuple(
             Below(words.detector(why.detector), _describe_numbers(why), why.app_name)
             for why in ordered
             if why.status == "below"
         ),
+        off=off,
         resting=tuple(str(RESTING[reason]) for reason in class_why.resting),
         not_known=tuple(str(NOT_KNOWN[reason]) for reason in class_why.not_known),
     )

@@ -26,9 +26,10 @@ from usability import access
 from usability.detection import classroom as fold
 from usability.detection.budget import is_quiet
 from usability.detection.classroom import ClassroomState
+from usability.detection.detector import OUTCOMES
 from usability.detection.explain import Explanation, explain
 from usability.detection.observations import Observation
-from usability.detection.ordering import BACKLOG_MS
+from usability.detection.ordering import BACKLOG_MS, is_too_late
 from usability.errors import Invalid, UsabilityError
 from usability.ingest.rows import least_id, rows_of_class
 from usability.ingest.stream import observation_of
@@ -85,7 +86,7 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True)
 class Why:
-    """The status of one signal family, or of one detector that stayed below its threshold.
+    """The status of one signal family, or of one detector that was turned off or stayed below its threshold.
 
     The values of `status` are defined in `detection.explain`, except for "delayed": the episode was in
     progress, but its alert was stored only later.
@@ -112,8 +113,8 @@ class ClassWhy:
     `resting` lists what suppressed interruptions at the time: paused, quiet_hours or snoozed.
 
     `not_known` lists the inputs that the replay lacked: those that are not stored (pauses, profile), had not
-    arrived yet (late_rows), arrived too late to count (ignored_rows), were too many to read (earlier_rows), or
-    are past retention (deleted_rows).
+    arrived yet (late_rows), arrived too late to count (ignored_rows) or after later ones (unordered_rows),
+    counted in no class (classless_rows), were too many to read (earlier_rows), or are past retention (deleted_rows).
     """
 
     classroom_id: uuid.UUID
@@ -210,6 +211,7 @@ def _explain_in_class(
         *(() if is_present else ("pauses",)),
         *(("profile",) if _has_profile_changed(room, at) else ()),
         *_rows_not_replayed(room.pk, student_id, app_name, at, policy.late),
+        *(("unordered_rows",) if _has_unordered(room, student_id, app_name, observations, policy) else ()),
         *(("earlier_rows",) if is_cut else ()),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
@@ -325,17 +327,44 @@ def _rows_not_replayed(
 
     "late_rows" were still on their way at `at`, beyond the usual batching. "ignored_rows" had arrived, but were
     marked late or older than `late`. They are sought a day further back, in case a sender mistakes its time zone.
+    "classless_rows" arrived while the student was on no roster.
     """
     since, overdue = at - LOOK_BACK, at - timedelta(milliseconds=BACKLOG_MS)
     rows = UsabilityMetric.objects.for_student(student_id, app_name, since=since - OLDEST_THAT_COUNTS)
     # The index includes the id, so this bound on the receipt keeps that extra day's rows from being fetched.
     rows = rows.filter(id__gte=least_id(since))
-    is_too_late = Q(metadata__late=True) | Q(timestamp__lt=F("received_at") - late)
-    counts = rows.filter(classroom=classroom_id, timestamp__lte=at + TIMESTAMP_AFTER_RECEIPT).aggregate(
-        late_rows=Count("id", filter=Q(timestamp__gte=since, timestamp__lt=overdue, received_at__gt=at)),
-        ignored_rows=Count("id", filter=is_too_late & Q(received_at__range=(since, at))),
+    is_too_old = Q(metadata__late=True) | Q(timestamp__lt=F("received_at") - late)
+    is_overdue = Q(timestamp__gte=since, timestamp__lt=overdue, received_at__gt=at)
+    is_here, had_arrived = Q(classroom=classroom_id), Q(received_at__range=(since, at))
+    counts = rows.filter(timestamp__lte=at + TIMESTAMP_AFTER_RECEIPT).aggregate(
+        late_rows=Count("id", filter=is_here & is_overdue),
+        ignored_rows=Count("id", filter=is_here & had_arrived & is_too_old),
+        classless_rows=Count("id", filter=Q(classroom=None) & had_arrived),
     )
     return [kind for kind, count in counts.items() if count]
+
+
+def _has_unordered(
+    room: Classroom,
+    student_id: str,
+    app_name: str | None,
+    observations: list[Observation],
+    policy: RoomPolicy,
+) -> bool:
+    """Return whether the fold skipped an outcome of the student because a later one had overtaken it.
+
+    The fold counts what it skips only for the whole class, so the student's outcomes are replayed alone. Counts of
+    keys and clicks are left out: an answer often overtakes a few of them, and that hides no signal.
+    """
+    outcomes = [
+        one
+        for one in observations
+        if one.student_id == student_id
+        and app_name in (None, one.app_name)
+        and one.metric_type in OUTCOMES
+        and not is_too_late(one, policy.app_profiles.get(one.app_name, policy.profile))
+    ]
+    return bool(outcomes) and _replay(room, outcomes, policy, outcomes[-1].received_ms).late > 0
 
 
 def _replay(
