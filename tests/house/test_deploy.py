@@ -5,8 +5,11 @@ import json
 import os
 import re
 import runpy
+import shlex
+import socket
 import subprocess
 import sys
+import venv
 from dataclasses import dataclass
 from pathlib import Path
 from string import Template
@@ -174,6 +177,47 @@ def test_documented_systemd_run_command_uses_the_nodes_data_dir() -> None:
     )
 
     assert set(re.findall(r"^(?:Environment|StateDirectory).*", unit, re.MULTILINE)) <= set(command.split())
+
+
+@pytest.mark.parametrize("unit", ["gaia-migrate", "gaia-node", "gaia-web@", "gaia-worker@"])
+def test_systemd_unit_starts_python_by_the_path_of_its_release_and_not_of_the_link(
+    unit: str, tmp_path: Path
+) -> None:
+    """Otherwise a running process would load the next release's libraries once the link is switched."""
+    release, link = tmp_path.resolve() / "1.0.0", tmp_path / "gaia"
+    venv.create(release / ".venv", symlinks=True)
+    (release / "manage.py").write_text("import sys; print(sys.executable, sys.prefix, sys.path[0])")
+    link.symlink_to(release)
+    text = (DEPLOY / "systemd" / f"{unit}.service").read_text().replace("/opt/gaia", str(link))
+    commands = re.findall(r"^ExecStart(?:Pre)?=(.*)", text, re.MULTILINE)
+
+    told = {subprocess.check_output(one.split(), cwd=link, text=True, timeout=60) for one in commands}
+
+    assert told == {f"{release}/.venv/bin/python {release}/.venv {release}\n"}
+
+
+def run_start_check(unit: str, main_pid: int, **settings: str) -> int:
+    """Run the `ExecStartPost` of a unit's first instance as systemd expands it, and return the exit code."""
+    text = (DEPLOY / "systemd" / f"{unit}.service").read_text().replace("\\\n", " ")
+    (line,) = re.findall(r"^ExecStartPost=(.*)", text, re.MULTILINE)
+    line = Template(line.replace("%i", "1").replace("%%", "%")).substitute(settings, MAINPID=main_pid)
+    return subprocess.run(shlex.split(line), env=settings, timeout=60, check=False).returncode
+
+
+@pytest.mark.parametrize("unit", ["gaia-node", "gaia-web@", "gaia-worker@"])
+def test_start_check_fails_when_the_process_has_exited_without_listening(unit: str) -> None:
+    with subprocess.Popen(["/bin/true"]) as exited:
+        pass
+    host = "127.0.0.77"  # Nothing listens here, whereas a developer may use the units' ports on 127.0.0.1.
+
+    assert run_start_check(unit, exited.pid, HOST=host, CLUSTER_HTTP_ADDR=f"{host}:7500") != 0
+
+
+def test_start_check_of_the_node_passes_when_its_http_address_is_open() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+
+        assert run_start_check("gaia-node", os.getpid(), CLUSTER_HTTP_ADDR=address) == 0
 
 
 def test_documented_nginx_block_skips_a_lost_machine_but_never_the_last_web_process() -> None:
