@@ -29,7 +29,10 @@ const SHIFT_PX = 22; // half a button's height
 const ANNOUNCE_EVERY_MS = 10000; // the shortest interval between announcements, except for help requests
 const CHIME_EVERY_MS = 60000; // the shortest interval between chimes for one student's help requests
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
-const HIGHLIGHT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
+// Forced colours remove shadows.
+const HIGHLIGHT = matchMedia("(forced-colors: active)").matches
+  ? { outline: ["0 solid Highlight", "6px solid Highlight", "0 solid Highlight"] }
+  : { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
 const TITLE = document.title;
 const TOKEN = "[name=csrfmiddlewaretoken]";
 const SHIFTING = "#signals [data-card], #rest button";
@@ -147,6 +150,7 @@ async function refresh(isRoutine = false) {
     const html = await response.text();
     // The picture was requested after these messages, so it includes them, except for any that a failover has lost.
     for (const [alert, message] of pushedAlerts) if (messages.includes(message)) pushedAlerts.delete(alert);
+    if (isOffline) say(announcer.dataset.connected); // before the picture, whose new calls matter more
     apply(html, cards);
     tapped.splice(0, cards.length);
     pictureAt = drawnAt = Date.now();
@@ -313,15 +317,18 @@ function release(fresh) {
 }
 
 // Patch an element. If that removes the focused element, move the focus to its card, else to the same student's "Did
-// you help?" card, else to the first card or link.
+// you help?" card, else to the first card or link. Under "Without a signal", move it to the neighbouring student.
 function redraw(current, incoming) {
   const focused = document.activeElement;
   const card = focused?.closest("[data-card]");
+  const row = focused?.closest("#rest li");
+  const neighbours = [row?.nextElementSibling, row?.previousElementSibling];
   patch(current, incoming);
   window.htmx?.process(current);
   if (!focused || focused.isConnected) return;
   const own = card?.isConnected ? card : card && cardIn(root, `${card.dataset.card} visit`); // as in cards.py
-  (own ?? current.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
+  const neighbour = neighbours.find((one) => one?.isConnected)?.querySelector("a");
+  (own ?? neighbour ?? current.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
 }
 
 // Update `current` in place to match `incoming`. A screen reader would lose its place in a replaced node and read it
@@ -375,11 +382,16 @@ function announce() {
   announced = new Set(all.map((call) => call.id));
   if (news.length === 0) return;
   lastAnnounced = Date.now();
-  // Use a new element, so that the live region changes even if the text is the same.
-  announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
+  const isHeld = !pill.hidden && [...cardsOf(news)].some((card) => !cardIn(root, card));
+  say([...news.map((call) => call.words), ...(isHeld ? [announcer.dataset.held] : [])].join(" "));
   chimeFor(news.filter((call) => call.card));
   for (const card of cardsOf(news)) pendingHighlights.add(card);
   highlightCards();
+}
+
+// Uses a new element, so that the live region changes even if the text is the same.
+function say(words) {
+  announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: words }));
 }
 
 // The calls of pushed alerts that the picture does not include yet. Like the picture, it has none in quiet hours, and
@@ -520,8 +532,9 @@ document.addEventListener("htmx:finally:request", (event) => {
 const VERBS = { w: "on-my-way", h: "helped", n: "dismiss", s: "snooze" };
 
 document.addEventListener("keydown", (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
+  if (event.ctrlKey || event.metaKey || event.target.matches("input, textarea, select")) return;
   const key = event.key.toLowerCase();
+  if (event.altKey && key !== "u") return; // a screen reader in browse mode keeps U for itself, but passes Alt+U on
   if (event.repeat && (key === "u" || VERBS[key])) return; // auto-repeat would go on to act on the next student
   if (key === "u") { [...toasts.querySelectorAll(".toast:not([hidden]) [data-verb=undo]")].at(-1)?.click(); return; }
   const card = event.target.closest("[data-card]");

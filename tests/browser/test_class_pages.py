@@ -1,5 +1,6 @@
 """Trends, settings, back-tests and profiles in a real browser: accessibility, keyboard, live updates."""
 
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -408,6 +409,24 @@ def test_seat_is_named_by_its_visible_text_and_described_by_the_full_name(teache
 
     expect(seat).to_have_accessible_name(f"Ada B., {seat.get_attribute('data-place')}")
     expect(seat).to_have_accessible_description("Ada Brandt")
+
+
+def test_refusal_takes_the_focus_and_the_next_save_shows_its_confirmation(teacher: Page, demo: Demo) -> None:
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        burst = teacher.get_by_label("at most at once")
+        burst.fill("50")
+        burst.press("Enter")
+        expect(teacher.get_by_role("alert").filter(has_text="Not saved yet")).to_be_focused()
+        expect(burst).to_have_accessible_description(re.compile("from 0 to 20"))
+
+        teacher.keyboard.press("Tab")
+        teacher.keyboard.press("Enter")
+        expect(burst).to_be_focused()
+        burst.fill("2")
+        burst.press("Enter")
+
+        expect(teacher.get_by_text("Saved at")).to_be_in_viewport()
 
 
 def test_dragging_swaps_seats_and_dropping_outside_the_map_changes_nothing(teacher: Page, demo: Demo) -> None:

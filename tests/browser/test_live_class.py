@@ -701,6 +701,7 @@ def test_updates_button_is_keyboard_reachable_and_returns_focus_to_the_cards(
     page.locator("#signals [data-card]").first.focus()
     demo.asks_for_help(newcomer)
     expect(page.locator("#updates")).to_be_visible()
+    expect(page.locator("#announcer")).to_contain_text("press the updates button")
 
     page.keyboard.press("Shift+Tab")
     expect(page.locator("#updates")).to_be_focused()
@@ -1108,7 +1109,8 @@ def test_live_page_waits_out_a_proxys_refusal_as_offline(teacher: Page, demo: De
     expect(page.locator("#fresh")).to_have_attribute("data-state", "live")
 
 
-def test_w_key_sets_on_my_way_and_u_key_undoes_it(teacher: Page, demo: Demo) -> None:
+@pytest.mark.parametrize("undo", ["u", "Alt+u"])
+def test_w_key_sets_on_my_way_and_u_key_undoes_it(teacher: Page, demo: Demo, undo: str) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[7]
     name = asking(page, demo, pupil)
@@ -1117,8 +1119,37 @@ def test_w_key_sets_on_my_way_and_u_key_undoes_it(teacher: Page, demo: Demo) -> 
     page.keyboard.press("w")
 
     expect(page.locator("#toasts")).to_contain_text("You are on your way")
-    page.keyboard.press("u")
+    page.keyboard.press(undo)
     expect(page.locator("#toasts")).to_contain_text("Undone")
+
+
+def test_every_button_of_a_card_names_its_student(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    name = asking(page, demo, demo.student_ids[7])
+
+    for verb in ("On my way", "I helped"):
+        expect(card_of(page, name).locator(".btn", has_text=verb)).to_have_accessible_name(f"{verb}: {name}")
+
+
+def test_focus_moves_to_the_next_row_when_its_student_gets_a_card(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    own, following = (page.locator("#rest a").nth(row).get_attribute("href") or "" for row in (5, 6))
+    page.locator("#rest button").nth(5).focus()
+
+    demo.asks_for_help(own.split("/")[-2])
+
+    expect(page.locator(f'#rest a[href="{following}"]')).to_be_focused()
+
+
+def test_return_of_the_connection_is_announced(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    page.route("**/fragment/", lambda picture: picture.abort())
+    page.evaluate("void refresh()")
+    expect(page.locator("#note-offline")).to_be_visible()
+
+    page.unroute("**/fragment/")
+
+    expect(page.locator("#announcer")).to_have_text("Connected again.", timeout=10 * SECONDS)
 
 
 def test_focus_stays_in_the_page_after_closing_a_card_by_keyboard(teacher: Page, demo: Demo) -> None:

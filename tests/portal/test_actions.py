@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from tests.portal.test_pages import at_work
 from usability import services
-from usability.models import Classroom, ClassroomTeacher, Intervention
+from usability.models import Classroom, ClassroomTeacher, Intervention, Student
 from usability.portal.views import ALSO_MAX
 
 pytestmark = pytest.mark.django_db
@@ -37,6 +37,14 @@ def test_toasts_of_a_double_tap_and_its_undo_are_about_the_same_card(as_alice, c
     toasts = [tap(as_alice, classroom, alert, one, seen=alert.seq) for one in (verb, verb, "undo")]
 
     assert [re.findall(r'data-about="(.*?)"', one.content.decode()) for one in toasts] == [["s-0"]] * 3
+
+
+def test_name_that_is_written_right_to_left_is_isolated_in_a_toast(as_alice, classroom, alert):
+    Student.objects.filter(student_id="s-0").update(display_name="נועה כהן")
+
+    toast = tap(as_alice, classroom, alert, "snooze", seen=alert.seq).text
+
+    assert "10 min: \N{FIRST STRONG ISOLATE}נועה כהן\N{POP DIRECTIONAL ISOLATE}<" in toast
 
 
 @pytest.mark.parametrize(

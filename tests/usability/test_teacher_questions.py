@@ -27,6 +27,7 @@ from usability.models import (
 from usability.portal.cards import cards_of
 from usability.proportions import Share, gap
 from usability.selectors import apps
+from usability.selectors.signals import name_sort_key, short_name
 from usability.selectors.watch import Baseline, poll_alerts, poll_seats
 
 MINUTE = dt.timedelta(minutes=1)
@@ -273,6 +274,26 @@ def test_students_with_the_same_short_name_are_shown_with_full_names(room, alice
 
     assert picture.signals[0].pupil.short_name == "Amara Okoye"
     assert [seat.pupil.short_name for seat in picture.seats[:3]] == ["Amara Obi", "Amara Okoye", "Chiyo S."]
+
+
+@pytest.mark.parametrize(
+    ("name", "short"),
+    [
+        ("Thandi van Zyl", "Thandi Z."),
+        ("Олена Шевченко", "Олена Ш."),
+        ("Zoë E\N{COMBINING ACUTE ACCENT}mile", "Zoë É."),
+        ("Omar \N{LEFT-TO-RIGHT MARK}Haddad", "Omar H."),
+        *((name, name) for name in ("Sukarno", "Pupil 12", "عبد الرحمن الخطيب", "สมชาย เจริญ", "伟 王")),
+    ],
+)
+def test_name_is_shortened_only_to_an_initial_that_a_reader_would_recognise(name, short):
+    assert short_name(name) == short
+
+
+def test_names_are_sorted_without_regard_to_accents_strokes_and_case():
+    names = ["ada", "Émile", "Łukasz", "Mila", "Øystein", "Zoe"]
+
+    assert sorted(set(names), key=name_sort_key) == names
 
 
 def test_budget_preview_applies_global_quiet_hours(room, alice, raised, now):

@@ -175,7 +175,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         {
             "student_id": "The pupil's pseudonym.",
             "name": "The pupil's name, or the pseudonym if there is none or your key may not see it.",
-            "short_name": "The first name and last initial, such as `Ada B.`",
+            "short_name": "The first name and last initial, such as `Ada B.` In a script without capitals, the whole name.",
             "seat": "The pupil's place on the seat map, such as `A1`, or empty.",
         },
     ),

@@ -198,8 +198,8 @@ def rows_of(page: StudentPage) -> tuple[Row, ...]:
             intervention.at,
             None,
             _("Help given"),
-            f"{words.help_kind(intervention.kind)}, {intervention.by}"
-            + (f": {intervention.note}" if intervention.note else ""),
+            f"{words.help_kind(intervention.kind)}, {words.isolated(intervention.by)}"
+            + (f": {words.isolated(intervention.note)}" if intervention.note else ""),
         )
         for intervention in page.interventions
         if page.since <= intervention.at <= page.until

@@ -38,7 +38,7 @@ from usability.portal.cards import Card, call_of, cards_of
 from usability.portal.context import THEME_COOKIE, THEMES
 from usability.portal.decorators import teacher_page
 from usability.portal.pacing import one_at_a_time
-from usability.portal.words import HELP_KINDS
+from usability.portal.words import HELP_KINDS, isolated
 from usability.selectors.live import is_detection_halted, map_size_of
 from usability.selectors.shapes import LiveClass, Signal
 from usability.selectors.signals import name_of, roster_of
@@ -249,7 +249,7 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
         helper = next((user for user in helpers if user not in (None, who)), None)
     sentence = ALREADY_ON_THE_WAY if helper else TOASTS[verb]
     context = {
-        "sentence": sentence % {"name": _name_on_toast(signal, verb), "helper": name_of(helper)},
+        "sentence": sentence % {"name": _name_on_toast(signal, verb), "helper": isolated(name_of(helper))},
         # An alert that a person has closed, as with the first tap of a double tap, has no card for a visit.
         "about": Card(signal).subject if alerts[0].closed_by_id else Card(signal).key,
         "undo": steps and reverse("portal:act", args=[classroom_id, steps[0].alert_id, "undo"]),
@@ -278,7 +278,7 @@ def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpRes
     pupil = roster_of(classroom_id).get(student_id)
     if pupil is None:  # an import or an erasure was waiting for the enrollment
         raise NotFound
-    name = pupil.short_name
+    name = isolated(pupil.short_name)
     context = {"about": student_id, "sentence": TOASTS["undo"] % {"name": name}}
     if back_to is None:
         context["sentence"] = TOASTS["helped"] % {"name": name}
@@ -288,7 +288,7 @@ def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpRes
 
 def _name_on_toast(signal: Signal, verb: str) -> str:
     if signal.pupil:
-        return signal.pupil.short_name
+        return isolated(signal.pupil.short_name)
     return _("the class") if verb in ("on-my-way", "helped") else _("the Whole class card")
 
 

@@ -1,10 +1,14 @@
-"""Display names for signal families, detectors, kinds of help, measures and presets."""
+"""Display names for signal families, detectors, kinds of help, measures and presets, and for people's own words."""
 
+import unicodedata
 from datetime import timedelta
 
 from django.utils.translation import gettext_lazy
 
 from usability.kinds import InterventionKind
+
+# The bidirectional classes of right-to-left letters, and of the controls that begin a right-to-left run.
+_RIGHT_TO_LEFT = frozenset({"R", "AL", "RLE", "RLO", "RLI"})
 
 HELP_KINDS: dict[str, str] = {
     InterventionKind.EXPLAINED: gettext_lazy("Explained it"),
@@ -69,6 +73,16 @@ PRESETS = {
         gettext_lazy("Waits a minute. Fewer signals; slow struggles show up later."),
     ),
 }
+
+
+def isolated(text: str) -> str:
+    """Keep a name or note that is written right to left from reordering the words and numbers around it (UAX #9).
+
+    Unlike `<bdi>`, this also works inside a translated sentence and in a page's title.
+    """
+    if text.isascii() or _RIGHT_TO_LEFT.isdisjoint(map(unicodedata.bidirectional, text)):
+        return text
+    return f"\N{FIRST STRONG ISOLATE}{text}\N{POP DIRECTIONAL ISOLATE}"
 
 
 def family(name: str) -> str:

@@ -18,10 +18,6 @@ USERNAME_LIMIT = 150
 # Shorter parts of a name would occur in too many ids by coincidence.
 NAME_PART_MIN = 3
 _SPELT_OUT = str.maketrans({"ä": "ae", "å": "aa", "ö": "oe", "ø": "oe", "ü": "ue"})
-# Letters that Unicode does not decompose into a base letter and an accent.
-_PLAIN = str.maketrans(
-    {"æ": "ae", "đ": "d", "ð": "d", "\u0131": "i", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
-)
 _REASSIGNED = (
     "previously belonged to {0}, whose data would go to this pupil; if this is the same pupil, "
     "correct the name of {1} in the admin, and otherwise the Sourced id of {1}"
@@ -102,7 +98,7 @@ def _spellings(name: str) -> list[list[str]]:
     """Return the words of a name in each way that ids would spell them: Müller gives muller and mueller."""
     lower = unicodedata.normalize("NFC", name.casefold())
     both = (lower, lower.translate(_SPELT_OUT))
-    return [re.findall(r"\w+", without_accents(one.translate(_PLAIN))) for one in both]
+    return [re.findall(r"\w+", without_accents(one)) for one in both]
 
 
 def check_sourced_ids(

@@ -31,6 +31,10 @@ HELP_TYPES = frozenset({"help", "asked_for_help", "help_request"})
 UNDO_S = 10
 CHANGES_LIMIT = 200
 ROSTERS_KEPT = 256
+# Letters that Unicode does not decompose into a base letter and an accent.
+_PLAIN = str.maketrans(
+    {"æ": "ae", "đ": "d", "ð": "d", "\u0131": "i", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
+)
 # Given a plain join, the planner estimates that a third of all alerts have changed and scans the table. So
 # the subquery looks at one class at a time (OFFSET 0 stops it from being flattened), and the result passes
 # through an array, which the planner estimates at ten rows.
@@ -55,21 +59,27 @@ def pupil_of(student_id: str, display_name: str, seat: str = "") -> Pupil:
 
 
 def short_name(name: str) -> str:
-    """Return the first name and last initial, such as "Thandi Z.". A single word is returned unchanged."""
-    words = name.split()
-    return f"{words[0]} {words[-1][0]}." if len(words) > 1 else name
+    """Return the first name and last initial, such as "Thandi Z.".
+
+    A single word is returned unchanged. So is a name in a script without capitals, where the first letter may be
+    an article, a bare vowel or the whole family name.
+    """
+    words = unicodedata.normalize("NFC", name).split()
+    initial = next(filter(str.isalpha, words[-1]), "") if len(words) > 1 else ""
+    return f"{words[0]} {initial}." if initial.lower() != initial.upper() else name
 
 
 def name_sort_key(name: str) -> tuple[str, str]:
     """Return the sort key of a name in a class list. Accents and case only break ties."""
-    return without_accents(name).casefold(), name
+    return without_accents(name.casefold()), name
 
 
 def without_accents(name: str) -> str:
-    """Strip the accents from letters that Unicode decomposes into a base letter and combining marks."""
+    """Strip the accents and strokes from the letters of a name in lower case."""
     if name.isascii():
         return name
-    return "".join(one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
+    letters = (one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
+    return "".join(letters).translate(_PLAIN)
 
 
 def roster_of(classroom_id: uuid.UUID) -> dict[str, Pupil]:
