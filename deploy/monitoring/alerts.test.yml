@@ -210,13 +210,13 @@ tests:
     alert_rule_test:
       - {alertname: GaiaAlertsLate, eval_time: 25m}
 
-  - name: a failover resets a worker a few times, and later one of its writes fails permanently
+  - name: a failover resets a worker for two minutes, and later one of its writes fails permanently
     interval: 1m
     input_series:
-      - {series: 'gaia_detection_resets_total{job="gaia-worker", instance="d"}', values: 0x4 6x14 6+2x20}
+      - {series: 'gaia_detection_resets_total{job="gaia-worker", instance="d"}', values: 0x4 60 120x13 120+2x20}
     alert_rule_test:
-      - {alertname: GaiaDetectionResets, eval_time: 9m}
-      - {alertname: GaiaDetectionResets, eval_time: 12m}
+      - {alertname: GaiaDetectionResets, eval_time: 7m}
+      - {alertname: GaiaDetectionResets, eval_time: 11m}
       - alertname: GaiaDetectionResets
         eval_time: 30m
         exp_alerts:

@@ -130,8 +130,8 @@ groups:
         annotations: {summary: Some classes have no detection worker and get no alerts.}
       # Such a worker takes its partitions again within seconds, so the alert above may never fire.
       - alert: GaiaDetectionResets
-        expr: increase(gaia_detection_resets_total{job="gaia-worker"}[5m]) >= 4
-        for: 6m # longer than the window, so that a single unsteady failover does not fire this
+        expr: increase(gaia_detection_resets_total{job="gaia-worker"}[2m]) > 0
+        for: 6m # well above the window, or an unsteady failover would fire this after it has ended
         labels: {severity: critical}
         annotations: {summary: "The worker at {{ $labels.instance }} keeps starting over after database errors."}
       - alert: GaiaDetectionBehind
