@@ -13,12 +13,14 @@ from contextlib import suppress
 from dataclasses import replace
 from io import StringIO
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
+from psycopg.errors import AdminShutdown, QueryCanceled
 from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings, worker_at
 
 from tests.detection.lesson import START_MS, Pupil
@@ -1153,6 +1155,26 @@ def test_class_whose_shadow_count_fails_holds_up_no_other_and_fails_the_command(
         command("--work")
 
     assert list(ShadowCount.objects.values_list("classroom", flat=True)) == [healthy]
+
+
+@pytest.mark.parametrize(
+    ("cause", "raised", "tries"),
+    [(QueryCanceled, shadow.CountsMissing, 2), (AdminShutdown, OperationalError, 1)],
+)
+def test_shadow_counting_goes_on_after_a_timeout_but_not_in_an_outage(
+    room, alice, begin, monkeypatch, cause, raised, tries
+):
+    Classroom.objects.create(school=room.school, name="7C")
+    profile = save_version(who=alice, classroom=None, state="shadow", changes={})
+    DetectorProfile.objects.filter(pk=profile.pk).update(state_at=begin)
+    error = OperationalError()
+    error.__cause__ = cause()
+    monkeypatch.setattr(rows, "count_of", count_of := Mock(side_effect=error))
+
+    with pytest.raises(raised):
+        shadow.count_due(begin + 30 * MINUTE)
+
+    assert count_of.call_count == tries
 
 
 def test_global_shadow_profile_skips_a_class_with_its_own_profile(room, alice, begin):

@@ -10,6 +10,7 @@ import logging
 import time
 import uuid
 from collections.abc import Iterator
+from contextlib import closing
 from operator import itemgetter
 
 from django.db import OperationalError
@@ -106,19 +107,20 @@ def _count_windows(
     # metric.
     if not rows.count_of(classroom.pk, since - WINDOW, until):
         return _record_silence(profile, classroom.pk, since, until)
-    chunks = rows.observations(classroom.pk, since - WARM_UP, until)
     policies = [
         room_policies([classroom.pk], now, trying=trying, since=since - WARM_UP)[classroom.pk]
         for trying in (None, profile)
     ]
-    *_, outcomes = replay(
-        str(classroom.pk),
-        chunks,
-        policies,
-        time_zone=classroom.school.time_zone,
-        until=until,
-        app_name=profile.app_name,
-    )
+    # After an error, the unfinished read would keep the connection from the next classroom.
+    with closing(rows.observations(classroom.pk, since - WARM_UP, until)) as chunks:
+        *_, outcomes = replay(
+            str(classroom.pk),
+            chunks,
+            policies,
+            time_zone=classroom.school.time_zone,
+            until=until,
+            app_name=profile.app_name,
+        )
     assert isinstance(outcomes, list)
     raised = [outcome.raised for outcome in outcomes]
     counts = [_count_window(profile, classroom.pk, window, raised) for window in _windows(since, until)]
