@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 from uuid import UUID
 
@@ -28,6 +28,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from gaia_site.database.background import Batcher, RefreshAhead, run_and_release_connection
+from gaia_site.database.causes import cause_of
 from gaia_site.keys.credentials import TOKEN_MARK, basic_or_bearer, digest_of, prefix_of
 from gaia_site.keys.principal import Principal
 from gaia_site.keys.tokens import student_principal
@@ -203,8 +204,14 @@ def _read_all(credentials: Sequence[str]) -> list[_CacheEntry]:
             with transaction.atomic():
                 _update_last_used(used, now)
         except DatabaseError as error:  # keys must also work on a read-only database
-            log.warning("key_use_not_recorded", error=type(error).__name__)
+            _warn_of_unrecorded_use(int(read_at_s // USED_RESOLUTION_S), **cause_of(error))
     return entries
+
+
+@lru_cache(maxsize=1)
+def _warn_of_unrecorded_use(_minute: int, **cause: str) -> None:
+    """Log once a minute. Until a use is recorded, every read of the key tries again."""
+    log.warning("key_use_not_recorded", **cause)
 
 
 _read_batched = Batcher(_read_all)

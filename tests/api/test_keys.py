@@ -510,7 +510,8 @@ def test_locked_key_row_does_not_block_authentication(owner):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_key_works_while_the_database_is_read_only(owner):
+def test_key_works_while_the_database_is_read_only(owner, caplog):
+    lookup._warn_of_unrecorded_use.cache_clear()
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     with connection.cursor() as cursor:
         # The setting lasts until a refused write closes the connection.
@@ -518,6 +519,7 @@ def test_key_works_while_the_database_is_read_only(owner):
 
     assert principal_of(secret).key_id == str(key.pk)
     assert ApiKey.objects.get(pk=key.pk).last_used_at is None
+    assert "key_use_not_recorded" in caplog.text
 
 
 def test_allowed_origins_are_cached_even_when_there_are_none(monkeypatch, django_assert_num_queries):

@@ -12,6 +12,7 @@ from typing import Any
 
 from django.db import DatabaseError, connection
 
+from gaia_site.database.causes import cause_of
 from gaia_site.problems import Problem
 from usability.ingest.decode import CLICK_TYPES, Decoded
 from usability.kinds import HealthMeasure
@@ -103,4 +104,4 @@ def count(decoded: Decoded, left_out: Mapping[str, int], *, app_name: str, recei
     except DatabaseError as error:
         if connection.in_atomic_block:
             raise
-        log.warning("app_health_not_counted", extra={"error": type(error.__cause__ or error).__name__})
+        log.warning("app_health_not_counted", extra=cause_of(error))

@@ -12,17 +12,16 @@ from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-import psycopg
 from axes.models import AccessAttempt, AccessLog
 from django.conf import settings
 from django.contrib.admin.models import LogEntry
 from django.contrib.sessions.models import Session
 from django.db import Error as DatabaseError
 from prometheus_client import Gauge
-from psycopg.errors import DependentObjectsStillExist, InsufficientPrivilege
 
 from gaia_site.api import idempotency
 from gaia_site.clock import is_clock_trusted
+from gaia_site.database.causes import cause_of
 from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
 from gaia_site.database.retention import delete_oldest, run_each
 from gaia_site.models import IdempotencyRecord
@@ -180,7 +179,7 @@ class Duties:
             return duty()
         except DatabaseError as error:
             self._failed.add(name)
-            log.warning("duty_failed", extra={"duty": name, **_cause_of(error)})
+            log.warning("duty_failed", extra={"duty": name, **cause_of(error)})
             raise
         except Exception as error:
             # Exiting would stop detection, and the next worker would fail on the same rows within a second.
@@ -288,17 +287,6 @@ class Duties:
         if is_free:
             process.start()
         return 0
-
-
-def _cause_of(error: DatabaseError) -> dict[str, str]:
-    """Return the type of PostgreSQL's error, and its message if that names only tables and constraints, never a value."""
-    cause = error.__cause__ or error
-    fields = {"error": type(cause).__name__}
-    if isinstance(cause, DependentObjectsStillExist):
-        fields["reason"] = cause.diag.message_detail or ""
-    elif isinstance(cause, psycopg.IntegrityError | InsufficientPrivilege):
-        fields["reason"] = cause.diag.message_primary or ""
-    return fields
 
 
 def count_hours(now: dt.datetime) -> int:

@@ -19,6 +19,7 @@ from django.db import connections
 from django.utils import timezone
 
 from gaia_site import monitor
+from gaia_site.database.causes import cause_of
 from gaia_site.runtime import tune_gc
 from usability.worker.duties import FIRST, SNAPSHOTS_FOR_S, Duties
 from usability.worker.loop import Worker
@@ -139,8 +140,6 @@ def _repeat(
             if not step():
                 stopping.wait(rest_s)
         except DatabaseError as error:
-            # Psycopg's exception type distinguishes a missing column from an outage.
-            kind = type(error.__cause__ or error).__name__
-            log.warning("worker_waits_for_database", extra={"worker": name, "error": kind})
+            log.warning("worker_waits_for_database", extra={"worker": name, **cause_of(error)})
             connections.close_all()
             stopping.wait(RETRY_S)
