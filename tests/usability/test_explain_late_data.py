@@ -165,6 +165,31 @@ def test_outcomes_that_were_overtaken_are_reported(lesson, alice, student_id, me
     assert set(explained(lesson, 60, alice).not_known) == {"pauses", *told}
 
 
+def test_metrics_are_too_late_by_the_profile_of_their_own_app(lesson, alice, room):
+    save_version(who=alice, classroom=room, app_name="patient", changes={"parameters": {"late_s": 3600}})
+    lesson.does(-650, "p1", "answer", 0, delay_s=700)
+    UsabilityMetric.objects.bulk_create(lesson.rows)
+
+    assert "ignored_rows" in explained(lesson, 60, alice).not_known
+
+
+def test_nothing_is_told_of_metrics_that_went_to_another_class(lesson, alice, other_room):
+    lesson.does(-650, "p1", "answer", 0, delay_s=700).classroom = other_room
+    UsabilityMetric.objects.bulk_create(lesson.rows)
+
+    assert explained(lesson, 60, alice).not_known == ("pauses",)
+
+
+def test_overtaken_outcomes_of_another_app_than_the_requested_one_are_not_reported(lesson, alice):
+    lesson.does(40, "p1", "answer", 1)
+    lesson.does(30, "p1", "answer", 1, delay_s=20)
+    UsabilityMetric.objects.bulk_create(lesson.rows)
+
+    (found,) = selectors.student_why("p1", who=alice, at=lesson.at(60), app_name="another").classes
+
+    assert found.not_known == ("pauses",)
+
+
 # ---------------------------------------------------------------- the admin's link
 
 

@@ -14,6 +14,7 @@ import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
+from itertools import pairwise
 from typing import Any
 
 import msgspec
@@ -207,11 +208,12 @@ def _explain_in_class(
     if lost:
         why = [one for one in why if one.status != "unknown"]
     selected = [one for one in (*why, *lost) if app_name in (None, one.app_name) or one.status == "unknown"]
+    own = [one for one in observations if one.student_id == student_id and app_name in (None, one.app_name)]
     not_known = [
         *(() if is_present else ("pauses",)),
         *(("profile",) if _has_profile_changed(room, at) else ()),
         *_rows_not_replayed(room.pk, student_id, app_name, at, policy.late),
-        *(("unordered_rows",) if _has_unordered(room, student_id, app_name, observations, policy) else ()),
+        *_rows_skipped(room, own, policy),
         *(("earlier_rows",) if is_cut else ()),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
@@ -220,7 +222,7 @@ def _explain_in_class(
         rows_since=from_ms(observations[0].received_ms) if is_cut else at - LOOK_BACK,
         rows=len(observations),
         resting=tuple(_suppressions(policy, student_id, to_ms(at))),
-        not_known=tuple(not_known),
+        not_known=tuple(dict.fromkeys(not_known)),
         explanations=tuple(selected) or (_why(Explanation("unknown"), None, at),),
     )
 
@@ -344,27 +346,22 @@ def _rows_not_replayed(
     return [kind for kind, count in counts.items() if count]
 
 
-def _has_unordered(
-    room: Classroom,
-    student_id: str,
-    app_name: str | None,
-    observations: list[Observation],
-    policy: RoomPolicy,
-) -> bool:
-    """Return whether the fold skipped an outcome of the student because a later one had overtaken it.
+def _rows_skipped(room: Classroom, own: list[Observation], policy: RoomPolicy) -> Iterator[str]:
+    """Yield the kinds of a student's observations that the fold skipped.
 
-    The fold counts what it skips only for the whole class, so the student's outcomes are replayed alone. Counts of
-    keys and clicks are left out: an answer often overtakes a few of them, and that hides no signal.
+    "ignored_rows" were too late for their own app's profile. "unordered_rows" are outcomes that a later one had
+    overtaken. Counts of keys and clicks are not among them: an answer often overtakes a few, which hides no signal.
     """
-    outcomes = [
-        one
-        for one in observations
-        if one.student_id == student_id
-        and app_name in (None, one.app_name)
-        and one.metric_type in OUTCOMES
-        and not is_too_late(one, policy.app_profiles.get(one.app_name, policy.profile))
+    in_time = [
+        one for one in own if not is_too_late(one, policy.app_profiles.get(one.app_name, policy.profile))
     ]
-    return bool(outcomes) and _replay(room, outcomes, policy, outcomes[-1].received_ms).late > 0
+    if len(in_time) < len(own):
+        yield "ignored_rows"
+    outcomes = [one for one in in_time if one.metric_type in OUTCOMES]
+    may_be_overtaken = any(later.at_ms < earlier.at_ms for earlier, later in pairwise(outcomes))
+    # The fold counts what it skips only for the whole class, so the student's outcomes are replayed alone.
+    if may_be_overtaken and _replay(room, outcomes, policy, outcomes[-1].received_ms).late:
+        yield "unordered_rows"
 
 
 def _replay(
