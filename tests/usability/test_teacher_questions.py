@@ -280,6 +280,8 @@ def test_students_with_the_same_short_name_are_shown_with_full_names(room, alice
     ("name", "short"),
     [
         ("Thandi van Zyl", "Thandi Z."),
+        ("Leilani \N{MODIFIER LETTER TURNED COMMA}Akau", "Leilani A."),
+        ("Ada Bell (7c)", "Ada B."),
         ("Олена Шевченко", "Олена Ш."),
         ("Zoë E\N{COMBINING ACUTE ACCENT}mile", "Zoë É."),
         ("Omar \N{LEFT-TO-RIGHT MARK}Haddad", "Omar H."),

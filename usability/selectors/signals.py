@@ -62,11 +62,12 @@ def short_name(name: str) -> str:
     """Return the first name and last initial, such as "Thandi Z.".
 
     A single word is returned unchanged. So is a name in a script without capitals, where the first letter may be
-    an article, a bare vowel or the whole family name.
+    an article, a bare vowel or the whole family name. An addition with a digit, such as "(7c)", gives no initial.
     """
     words = unicodedata.normalize("NFC", name).split()
-    initial = next(filter(str.isalpha, words[-1]), "") if len(words) > 1 else ""
-    return f"{words[0]} {initial}." if initial.lower() != initial.upper() else name
+    last = next((word for word in reversed(words[1:]) if not any(map(str.isdigit, word))), "")
+    initial = next((letter for letter in last if letter.lower() != letter.upper()), "")
+    return f"{words[0]} {initial}." if initial else name
 
 
 def name_sort_key(name: str) -> tuple[str, str]:
