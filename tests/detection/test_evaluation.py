@@ -136,6 +136,14 @@ def test_first_student_is_flagged_exactly_while_the_production_signal_is_raised(
     assert last.is_flagged is (bool(signals) and signals[-1].raised)
 
 
+def test_signal_at_one_skill_does_not_lower_the_threshold_of_the_next():
+    turns = [*[Attempt("", "ratios", correct=False)] * 3, *[Attempt("", "fractions", correct=False)] * 9]
+    *_, raised, other = scores([Sequence("0", (*turns, Attempt("", "ratios", correct=True)))])
+
+    assert 0.45 < other.score < 0.67
+    assert (raised.is_flagged, other.is_flagged) == (True, False)
+
+
 def test_score_is_higher_at_a_skill_that_earlier_students_found_hard():
     def score_after(earlier: str) -> float:
         *_, last = scores([*[sequence("earlier", earlier)] * 20, sequence("last", "-+--")])
