@@ -150,7 +150,8 @@ async function refresh(isRoutine = false) {
     const html = await response.text();
     // The picture was requested after these messages, so it includes them, except for any that a failover has lost.
     for (const [alert, message] of pushedAlerts) if (messages.includes(message)) pushedAlerts.delete(alert);
-    if (isOffline) say(announcer.dataset.connected); // before the picture, whose new calls matter more
+    // This must replace no call: neither one that the socket has just brought, nor those of the picture.
+    if (isOffline && since(lastAnnounced) > ANNOUNCE_EVERY_MS) say(announcer.dataset.connected);
     apply(html, cards);
     tapped.splice(0, cards.length);
     pictureAt = drawnAt = Date.now();
@@ -382,7 +383,9 @@ function announce() {
   announced = new Set(all.map((call) => call.id));
   if (news.length === 0) return;
   lastAnnounced = Date.now();
-  const isHeld = !pill.hidden && [...cardsOf(news)].some((card) => !cardIn(root, card));
+  // A card with a toast is about to return through its undo, even to a frozen list.
+  const isAway = (card) => !cardIn(root, card) && [...toasts.children].every((toast) => toast.dataset.about !== card);
+  const isHeld = !pill.hidden && [...cardsOf(news)].some(isAway);
   say([...news.map((call) => call.words), ...(isHeld ? [announcer.dataset.held] : [])].join(" "));
   chimeFor(news.filter((call) => call.card));
   for (const card of cardsOf(news)) pendingHighlights.add(card);
@@ -533,8 +536,9 @@ const VERBS = { w: "on-my-way", h: "helped", n: "dismiss", s: "snooze" };
 
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.target.matches("input, textarea, select")) return;
-  const key = event.key.toLowerCase();
-  if (event.altKey && key !== "u") return; // a screen reader in browse mode keeps U for itself, but passes Alt+U on
+  // A screen reader in browse mode keeps U for itself, but passes Alt+U on. Its letter varies with the layout and system.
+  const key = event.altKey && event.code === "KeyU" ? "u" : event.key.toLowerCase();
+  if (event.altKey && key !== "u") return;
   if (event.repeat && (key === "u" || VERBS[key])) return; // auto-repeat would go on to act on the next student
   if (key === "u") { [...toasts.querySelectorAll(".toast:not([hidden]) [data-verb=undo]")].at(-1)?.click(); return; }
   const card = event.target.closest("[data-card]");

@@ -1141,15 +1141,23 @@ def test_focus_moves_to_the_next_row_when_its_student_gets_a_card(teacher: Page,
     expect(page.locator(f'#rest a[href="{following}"]')).to_be_focused()
 
 
-def test_return_of_the_connection_is_announced(teacher: Page, demo: Demo) -> None:
+@pytest.mark.parametrize(("is_asking", "spoken"), [(False, "Connected again."), (True, "Asked for help")])
+def test_return_of_the_connection_is_announced_but_replaces_no_help_request(
+    teacher: Page, demo: Demo, is_asking: bool, spoken: str
+) -> None:
     page = opened(teacher, demo)
     page.route("**/fragment/", lambda picture: picture.abort())
     page.evaluate("void refresh()")
     expect(page.locator("#note-offline")).to_be_visible()
+    if is_asking:
+        asking(page, demo, demo.student_ids[3])
+        expect(page.locator("#announcer")).to_contain_text(spoken)
 
     page.unroute("**/fragment/")
+    page.evaluate("void refresh()")
 
-    expect(page.locator("#announcer")).to_have_text("Connected again.", timeout=10 * SECONDS)
+    expect(page.locator("#note-offline")).to_be_hidden()
+    expect(page.locator("#announcer")).to_contain_text(spoken)
 
 
 def test_focus_stays_in_the_page_after_closing_a_card_by_keyboard(teacher: Page, demo: Demo) -> None:
