@@ -28,6 +28,7 @@ from gaia_site.models import IdempotencyRecord
 from tests.plans import rows_read
 from tests.polling import eventually
 from usability import services
+from usability.backtest.process import BackTestProcess
 from usability.ingest.endpoint import _conninfo
 from usability.management.commands import usability_worker
 from usability.models import (
@@ -357,6 +358,23 @@ def test_shadow_duty_fails_while_work_is_left_from_a_failed_process(room, alice,
 
     profile.delete()
     assert not is_failing()
+
+
+def test_backtest_process_that_hangs_is_killed_and_counts_as_failed(tmp_path, monkeypatch):
+    hanging = tmp_path / "python"
+    hanging.write_text("#!/bin/sh\ntrap '' TERM\nexec sleep 600\n")
+    hanging.chmod(0o700)
+    monkeypatch.setattr("sys.executable", str(hanging))
+    process = BackTestProcess()
+    process.start()
+    try:
+        assert (process.is_free(), process.has_failed) == (False, False)
+
+        monkeypatch.setattr("usability.backtest.process.LONGEST_S", 0.0)
+
+        eventually(lambda: not process.is_free() and process.has_failed)
+    finally:
+        process.stop()
 
 
 def test_global_duties_are_skipped_without_the_first_partition(room, alice, raised):

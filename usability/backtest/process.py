@@ -11,6 +11,8 @@ log = logging.getLogger("gaia.backtest")
 
 STOP_S = 5.0
 REST_S = 60.0
+# Enough for a full queue of back-tests and the shadow counts, which each give up after ten minutes.
+LONGEST_S = 2 * 3_600.0
 
 
 class BackTestProcess:
@@ -22,10 +24,15 @@ class BackTestProcess:
     def __init__(self) -> None:
         self.has_failed = False
         self._process: subprocess.Popen[bytes] | None = None
-        self._rests_until_s = float("-inf")
+        self._rests_until_s = self._started_s = float("-inf")
 
     def is_free(self) -> bool:
-        """Return whether a process may be started: none is running, and none has failed in the last minute."""
+        """Return whether a process may be started: none is running, and none has failed in the last minute.
+
+        A process that has run for `LONGEST_S` is killed, because it would block all later work without an alert.
+        """
+        if self._process is not None and time.monotonic() - self._started_s > LONGEST_S:
+            self._process.kill()
         if self._process is not None and self._process.poll() is not None:
             self.has_failed = self._process.returncode != 0
             if self.has_failed:
@@ -38,6 +45,7 @@ class BackTestProcess:
         """Start the process."""
         command = [sys.executable, str(settings.BASE_DIR / "manage.py"), "backtest", "--work"]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, cwd=settings.BASE_DIR)
+        self._started_s = time.monotonic()
 
     def stop(self) -> None:
         """Terminate the process, and kill it if it does not exit within `STOP_S`."""
