@@ -1,4 +1,4 @@
-// The "My classes" page. While it is visible it is fetched again every ten seconds. A changed card is replaced in
+// The "My classes" page. While it is visible it is fetched again every ten seconds. A changed card is updated in
 // place, so that nothing moves under a finger.
 "use strict";
 
@@ -30,9 +30,20 @@ function apply(fresh) {
   for (const [id, part] of incoming) {
     const old = current.get(id);
     if (old.outerHTML === part.outerHTML) continue;
-    const focused = old.contains(document.activeElement);
-    old.replaceWith(part);
-    if (focused) part.querySelector("a").focus({ preventScroll: true });
+    if (old.querySelector("h2")) updateCard(old, part);
+    else old.replaceWith(part);
+  }
+}
+
+// Replace everything after the card's link. A new link would lose a tap in progress, and a screen reader would read
+// it out again when it got the focus back.
+function updateCard(card, fresh) {
+  let [stays, its] = [card, fresh].map((one) => one.querySelector("h2 a"));
+  if (stays.textContent !== its.textContent) stays.textContent = its.textContent;
+  for (; stays !== card; [stays, its] = [stays.parentElement, its.parentElement]) {
+    while (stays.nextSibling) stays.nextSibling.remove();
+    while (its.nextSibling) stays.parentElement.append(its.nextSibling);
+    if (its.parentElement.className) stays.parentElement.className = its.parentElement.className;
   }
 }
 

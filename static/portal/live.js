@@ -535,12 +535,10 @@ document.addEventListener("htmx:finally:request", (event) => {
 const VERBS = { w: "on-my-way", h: "helped", n: "dismiss", s: "snooze" };
 
 document.addEventListener("keydown", (event) => {
-  if (event.ctrlKey || event.metaKey || event.target.matches("input, textarea, select")) return;
-  // A screen reader in browse mode keeps U for itself, but passes Alt+U on. Its letter varies with the layout and system.
-  const key = event.altKey && event.code === "KeyU" ? "u" : event.key.toLowerCase();
-  if (event.altKey && key !== "u") return;
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
+  const key = event.key.toLowerCase();
   if (event.repeat && (key === "u" || VERBS[key])) return; // auto-repeat would go on to act on the next student
-  if (key === "u") { [...toasts.querySelectorAll(".toast:not([hidden]) [data-verb=undo]")].at(-1)?.click(); return; }
+  if (key === "u") { undoLast(); return; }
   const card = event.target.closest("[data-card]");
   if (card) onCardKey(card, key, event);
   else if (event.target.closest("#map .seats")) onSeatKey(event);

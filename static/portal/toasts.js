@@ -32,6 +32,16 @@ document.addEventListener("click", (event) => {
   if (isThere) { event.preventDefault(); event.stopPropagation(); }
 }, { capture: true });
 
+// Alt+U undoes, because Tab may not reach the button in time. A screen reader in browse mode keeps a plain U for itself.
+document.addEventListener("keydown", (event) => {
+  if (!event.altKey || event.ctrlKey || event.metaKey || event.repeat || event.target.matches("input, textarea, select")) return;
+  if (event.code === "KeyU" || event.key.toLowerCase() === "u") undoLast(); // the letter varies with the layout and system
+});
+
+function undoLast() {
+  [...toasts.querySelectorAll(".toast:not([hidden]) [data-verb=undo]")].at(-1)?.click();
+}
+
 // Listen on the document. The card that sent a request may be gone when it ends, and htmx then fires its events there.
 document.addEventListener("htmx:before:request", (event) => {
   const { sourceElement, request } = event.detail.ctx;

@@ -224,12 +224,13 @@ def test_my_classes_page_refreshes_itself_and_hides_live_badge_when_offline(
     card = teacher.locator(f"#class-{demo.classroom_id}")
     count = card.locator(".class-card__now")
     before = count.inner_text()
-    card.get_by_role("link").focus()
+    link = card.get_by_role("link").element_handle()
+    link.focus()
 
     demo.asks_for_help(demo.student_ids[10])
 
     expect(count).not_to_have_text(before)
-    expect(card.get_by_role("link")).to_be_focused()
+    assert link.evaluate("link => link === document.activeElement"), "a screen reader would read a new link"
     expect(card.locator(".fresh-live")).to_be_visible()
     teacher.context.set_offline(True)
     expect(card.locator(".fresh-live")).to_be_hidden()
@@ -555,6 +556,17 @@ def test_focus_stays_on_the_student_page_card_after_an_action(page_of_pupil: Pag
     expect(page.locator("#now summary")).to_be_focused()
     page.get_by_role("button", name="Not now").press("Tab")
     expect(page.get_by_role("button", name="Undo")).to_be_focused()
+
+
+def test_alt_u_undoes_on_the_student_page(page_of_pupil: Page) -> None:
+    page = page_of_pupil
+    page.get_by_role("button", name="On my way").press("Enter")
+    expect(page.locator("#now")).to_contain_text("On the way:")
+
+    page.keyboard.press("Alt+u")
+
+    expect(page.locator("#toasts")).to_contain_text("Undone")
+    expect(page.get_by_role("button", name="On my way")).to_be_visible()
 
 
 def ways_of_helping(part: Locator) -> tuple[float, float]:

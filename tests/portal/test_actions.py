@@ -81,6 +81,19 @@ def test_on_my_way_is_visible_to_co_teachers(as_alice, classroom, alert, bob, cl
 
 
 @pytest.mark.parametrize(("name", "pupil"), [("live", ()), ("student", ("s-0",))])
+def test_helper_whose_name_is_written_right_to_left_is_isolated_and_escaped_once(
+    as_alice, alice, classroom, alert, name, pupil
+):
+    alice.first_name, alice.last_name = "ג'ני", ""
+    alice.save()
+    tap(as_alice, classroom, alert, "on-my-way")
+
+    page = as_alice.get(reverse(f"portal:{name}", args=[classroom.pk, *pupil])).text
+
+    assert "On the way: \N{FIRST STRONG ISOLATE}ג&#x27;ני\N{POP DIRECTIONAL ISOLATE}" in page
+
+
+@pytest.mark.parametrize(("name", "pupil"), [("live", ()), ("student", ("s-0",))])
 def test_not_now_is_offered_only_to_the_teacher_on_the_way(
     as_alice, alice, bob, classroom, alert, name, pupil
 ):

@@ -23,7 +23,7 @@ from usability.selectors.shapes import Effect, Pause, Strip
 register = template.Library()
 register.simple_tag(icon)
 register.filter(words.minutes)
-register.filter(words.isolated)
+register.filter("isolated", words.isolated, is_safe=True)
 
 SEVERITY_WORDS = {"low": "Low", "medium": "Medium", "high": "High", "critical": "Critical"}
 # The size of the cache behind `part`. A student needs two entries of about a kilobyte each.
