@@ -7,7 +7,7 @@ import datetime as dt
 import json
 import logging
 from copy import copy, deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -400,7 +400,17 @@ def _profiles_of(own_text: str, common_text: str) -> Profiles:
     requested every second, and validating a classroom's takes as long as running detection on one second of
     its lesson.
     """
-    own, common = _rows_from_cache_key(own_text), _rows_from_cache_key(common_text)
+    return _resolve(_rows_from_cache_key(own_text), _rows_from_cache_key(common_text))
+
+
+def with_profiles(policy: RoomPolicy, classroom_id: uuid.UUID, rows: Iterable[DetectorProfile]) -> RoomPolicy:
+    """Return the classroom's `policy` as it would be if `rows` were the only active profiles."""
+    by_scope = _by_scope(rows)
+    profile, app_profiles = _resolve(by_scope.get(classroom_id, {}), by_scope.get(None, {}))
+    return replace(policy, profile=profile, app_profiles=app_profiles)
+
+
+def _resolve(own: ByApp, common: ByApp) -> Profiles:
     found = {
         app: _profile_or_default(_most_specific(own, common, app)) for app in sorted({"", *own, *common})
     }

@@ -14,7 +14,14 @@ from tests.portal.answers import store_answers
 from usability import services
 from usability.detection.explain import explain
 from usability.errors import UsabilityError
-from usability.models import Classroom, Enrollment, FrustrationEvent, StudentAccess, UsabilityMetric
+from usability.models import (
+    Classroom,
+    DetectorProfile,
+    Enrollment,
+    FrustrationEvent,
+    StudentAccess,
+    UsabilityMetric,
+)
 from usability.portal import why
 from usability.selectors.explain import ClassWhy, Recorded, Why
 from usability.services.profiles import save_version
@@ -71,6 +78,7 @@ def test_rules_that_are_turned_off_are_named_unless_they_are_off_by_default(
 ):
     off = {"error_streak": {"enabled": False}, "recovered": {"enabled": False}}
     save_version(who=alice, classroom=classroom, changes={"parameters": off})
+    DetectorProfile.objects.update(state_at=lesson)
 
     answer = asked(as_alice, classroom, lesson)
 
@@ -139,6 +147,7 @@ def test_page_says_that_nothing_stood_out_if_every_rule_was_below_its_threshold(
 def test_page_does_not_claim_that_a_rule_that_is_off_was_below_its_threshold(as_alice, classroom, lesson):
     parameters = {"detectors": {"error_streak": {"enabled": False}}}
     save_version(who=None, classroom=classroom, changes={"parameters": parameters})
+    DetectorProfile.objects.update(state_at=lesson)
 
     page = asked(as_alice, classroom, f"{lesson:%Y-%m-%dT%H:%M}:25Z").text
 

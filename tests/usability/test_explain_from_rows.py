@@ -199,11 +199,12 @@ def test_alert_is_explained_by_what_held_it_back_at_the_time(lesson, alice, room
     [{"error_streak": {"enabled": False}}, {"episodes": {"hold_s": 300}}],
     ids=["another onset", "still held"],
 )
-def test_stored_alert_overrides_the_replay_under_a_changed_profile(lesson, alice, room, parameters):
+def test_stored_alert_overrides_the_replay_under_another_profile(lesson, alice, room, parameters):
     Classroom.objects.update(paused_until=lesson.at(600))
     streak(lesson, marks="-+--------")
     worked(lesson, 100)
     save_version(who=alice, classroom=room, changes={"parameters": parameters})
+    DetectorProfile.objects.update(state_at=lesson.begin)  # as if the worker had not seen it
 
     one = accuracy(in_class(lesson, 100, who=alice))
 
@@ -309,6 +310,7 @@ def test_alert_is_explained_as_stored_until_its_episode_has_closed(lesson, alice
 
     closing = accuracy(in_class(lesson, cleared_s + 10, who=alice))
     save_version(who=alice, classroom=None, changes={"parameters": {"episodes": {"clear_s": 400}}})
+    DetectorProfile.objects.update(state_at=lesson.begin)  # as if the worker had not seen it
     only_in_the_replay = accuracy(in_class(lesson, 140, who=alice))
 
     assert closing.status == "closing"
@@ -336,24 +338,6 @@ def test_manually_recorded_event_is_explained_too(lesson, alice, raised):
 
 
 # ---------------------------------------------------------------- limits, and what is said of them
-
-
-def test_profile_changed_since_the_requested_time_is_reported_as_not_known(lesson, alice, room):
-    save_version(who=alice, classroom=room, changes={"alert_burst": 1})
-    streak(lesson)
-
-    assert in_class(lesson, 60, who=alice).not_known == ("pauses", "profile")
-
-
-@pytest.mark.parametrize("state", ["draft", "shadow", "active"])
-def test_retiring_a_profile_is_a_change_only_if_it_was_active(lesson, alice, room, state):
-    version = save_version(who=alice, classroom=room, state=state, changes={"alert_burst": 1})
-    DetectorProfile.objects.update(state_at=lesson.begin)
-    streak(lesson)
-
-    set_state(version.pk, "retired", who=alice)
-
-    assert ("profile" in in_class(lesson, 60, who=alice).not_known) is (state == "active")
 
 
 def test_row_limit_keeps_the_newest_rows_and_reports_the_truncation(lesson, alice, monkeypatch):
@@ -631,3 +615,113 @@ def test_explain_endpoint_logs_only_successful_access(ask, alice, charlie, other
 
     looks = StudentAccess.objects.values_list("user__username", "student_id", "action")
     assert list(looks) == [("alice", "p1", "view_explanation")]
+
+
+# ---------------------------------------------------------------- the settings of that time
+
+
+@pytest.fixture
+def at_second(lesson, monkeypatch):
+    """Return a function that calls a service at a second of the lesson."""
+
+    def call(seconds: float, service, *arguments, **keywords):
+        with monkeypatch.context() as patch:
+            patch.setattr(timezone, "now", lambda: lesson.at(seconds))
+            return service(*arguments, **keywords)
+
+    return call
+
+
+def warn_at(errors: int) -> dict:
+    return {"parameters": {"error_streak": {"warn": errors, "strong": 20}}}
+
+
+def threshold(lesson: Lesson, seconds: float, *, who) -> float:
+    return below(in_class(lesson, seconds, who=who), "error_streak").thresholds["warn"]
+
+
+def test_rule_that_was_off_is_explained_as_off_after_it_is_turned_on_again(lesson, alice, room, at_second):
+    off = {"parameters": {"error_streak": {"enabled": False}}}
+    at_second(0, save_version, who=alice, classroom=room, changes=off)
+    streak(lesson)
+    before = in_class(lesson, 60, who=alice)
+
+    at_second(300, save_version, who=alice, classroom=room, changes={"parameters": {}})
+
+    assert in_class(lesson, 60, who=alice) == before
+    assert ("off", "error_streak") in [(one.status, one.detector) for one in before.explanations]
+    assert before.not_known == ("pauses",)
+
+
+def test_every_period_of_a_version_that_was_restored_is_known(lesson, alice, room, at_second):
+    streak(lesson, marks="-")
+    first = at_second(20, save_version, who=alice, classroom=room, changes=warn_at(5))
+    at_second(30, save_version, who=alice, classroom=room, changes=warn_at(6))
+    at_second(40, set_state, first.pk, "active", who=alice)
+    at_second(50, set_state, first.pk, "retired", who=alice)
+    at_second(60, save_version, who=alice, classroom=None, app_name=APP, changes=warn_at(7))
+
+    found = [threshold(lesson, seconds, who=alice) for seconds in (19, 20, 29, 30, 40, 50, 60)]
+
+    assert found == [3, 5, 5, 6, 5, 3, 7]
+
+
+@pytest.mark.parametrize("state", ["draft", "shadow"])
+def test_version_that_was_never_active_explains_nothing(lesson, alice, room, at_second, state):
+    streak(lesson, marks="-")
+    version = at_second(0, save_version, who=alice, classroom=room, state=state, changes=warn_at(5))
+    at_second(10, save_version, who=alice, classroom=room, state=state, changes=warn_at(6))
+    at_second(40, set_state, version.pk, "retired", who=alice)
+
+    assert [threshold(lesson, seconds, who=alice) for seconds in (8, 30)] == [3, 3]
+
+
+def test_replay_changes_its_settings_when_the_worker_did(lesson, alice, room, at_second):
+    off = {"parameters": {"error_streak": {"enabled": False}}}
+    at_second(0, save_version, who=alice, classroom=room, changes=off)
+    lesson.answers("p1", "--", begin_s=5, every_s=8).answers("p1", "-", begin_s=65)
+    clock = Clock(lesson.begin)
+    worker, arrive = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(50), step_s=10, before_step=arrive)
+    at_second(50, save_version, who=alice, classroom=room, changes={"parameters": {}})
+    run_until(worker, clock, lesson.at(110), step_s=10, before_step=arrive)
+
+    found = in_class(lesson, 110, who=alice)
+
+    assert not FrustrationEvent.objects.filter(detector="error_streak").exists()
+    assert below(found, "error_streak").numbers == {"errors_in_a_row": 1.0}
+
+
+def test_period_whose_start_was_not_recorded_is_inferred_and_reported(lesson, alice, room, at_second):
+    streak(lesson, marks="-")
+    first = at_second(10, save_version, who=alice, classroom=room, changes=warn_at(5))
+    at_second(30, save_version, who=alice, classroom=room, changes=warn_at(6))
+    DetectorProfile.objects.filter(pk=first.pk).update(created_at=lesson.at(10), active_periods=[])
+    at_second(40, set_state, first.pk, "active", who=alice)
+    at_second(50, set_state, first.pk, "retired", who=alice)
+
+    assert [threshold(lesson, seconds, who=alice) for seconds in (9, 20, 35, 45)] == [3, 5, 6, 5]
+    assert in_class(lesson, 9, who=alice).not_known == ("pauses",)
+    assert in_class(lesson, 20, who=alice).not_known == ("pauses", "profile")
+
+
+def test_more_changes_than_a_replay_follows_are_reported(lesson, alice, room, at_second, monkeypatch):
+    monkeypatch.setattr(explaining, "CHANGES_LIMIT", 2)
+    streak(lesson, marks="-")
+    for errors in (4, 5, 6):
+        at_second(errors * 5, save_version, who=alice, classroom=room, changes=warn_at(errors))
+
+    assert in_class(lesson, 25, who=alice).not_known == ("pauses",)
+    assert in_class(lesson, 30, who=alice).not_known == ("pauses", "profile")
+    assert threshold(lesson, 30, who=alice) == 6
+
+
+@pytest.mark.parametrize("seconds", [10, 20])
+def test_version_can_be_replaced_after_the_clock_was_set_back(lesson, alice, room, at_second, seconds):
+    streak(lesson, marks="-")
+    at_second(20, save_version, who=alice, classroom=room, changes=warn_at(5))
+
+    at_second(seconds, save_version, who=alice, classroom=room, changes=warn_at(6))
+
+    assert threshold(lesson, 30, who=alice) == 6
+    assert in_class(lesson, 30, who=alice).not_known == ("pauses",)

@@ -71,7 +71,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "resting": "What held back interruptions at that time: `paused`, `quiet_hours` or `snoozed`.",
             "not_known": (
                 "What could not be reconstructed. `pauses`: past pauses of the class are not stored. "
-                "`profile`: the settings have changed since. `late_rows`: some of the pupil's earlier "
+                "`profile`: the settings of that time are uncertain. `late_rows`: some of the pupil's earlier "
                 "metrics arrived only later. `ignored_rows`: some arrived too late to raise a signal. "
                 "`unordered_rows`: some answers, errors, hints or completions arrived after later ones. "
                 "`classless_rows`: some arrived while the pupil was in no class. `earlier_rows`: there "
@@ -307,7 +307,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
                 "soon after one of its kind. `closing`: the episode was about to end. `elsewhere`: "
                 "the pupil was in another class's lesson. `lull`: most of the class had stopped too. "
                 "`below`: the rule was below its threshold. `off`: the rule is on by default, but "
-                "turned off here. `gone`: the pupil counted as gone. "
+                "was turned off here. `gone`: the pupil counted as gone. "
                 "`unknown`: nothing from those two hours counts in this class."
             ),
             "family": "The signal family, such as `accuracy` or `pause`.",

@@ -251,7 +251,7 @@ class StudentExplain(StudentEndpoint):
         about=(
             "Explains why a teacher was or was not alerted about the pupil at a given time. GAIA "
             "replays the class's metrics from the two hours before `at` through the detectors, with "
-            "today's settings. A stored alert takes precedence over the replay.\n\n"
+            "the settings of that time. A stored alert takes precedence over the replay.\n\n"
             "The response has an entry for each of the pupil's classes that you may see, up to four, "
             "starting with those in which the pupil had worked. It has none if the pupil was in no class."
         ),

@@ -1,10 +1,13 @@
 """Detector profiles, and the shadow counts and back-tests by which they are tuned."""
 
+import datetime as dt
 from collections.abc import Collection
 
+from django.contrib.postgres.fields import ArrayField, DateTimeRangeField
 from django.db import models
 from django.db.models import Q
 from django.utils import timezone
+from psycopg.types.range import Range
 
 from usability.kinds import ProfileState, RunState
 from usability.models.fields import USER, Stamped, one_of
@@ -43,6 +46,8 @@ class DetectorProfile(Stamped):
     state_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
     # When this version last stopped being active. Null if it never has: a retired draft was never in force.
     active_until = models.DateTimeField(null=True, editable=False)
+    # The periods in which it was active and that have ended. Read them through `periods_active`.
+    active_periods = ArrayField(DateTimeRangeField(), default=list, db_default=[], editable=False)
     parameters = models.JSONField(
         default=dict,
         blank=True,
@@ -105,6 +110,25 @@ class DetectorProfile(Stamped):
     def is_active(self) -> bool:
         """Whether detection uses this version."""
         return self.state == ProfileState.ACTIVE
+
+    def periods_active(self) -> list[Range[dt.datetime]]:
+        """Return the periods in which this version has been active. One that still lasts has no upper bound.
+
+        A period has no lower bound if it was ended by a release that stored only `active_until`.
+        """
+        current = [Range(self.state_at, None)] if self.is_active else []
+        return [*self._ended_periods(), *current]
+
+    def end_active_period(self, now: dt.datetime) -> None:
+        """Note that this active version stops being so at `now`, without saving it or changing its state."""
+        # The clock may have been set back, and PostgreSQL keeps no bounds for an empty range.
+        since = min(self.state_at, now - dt.timedelta.resolution)
+        self.active_periods = [*self._ended_periods(), Range(since, now)]
+        self.active_until = now
+
+    def _ended_periods(self) -> list[Range[dt.datetime]]:
+        is_recorded = self.active_until in (None, *(one.upper for one in self.active_periods))
+        return self.active_periods if is_recorded else [*self.active_periods, Range(None, self.active_until)]
 
     def validate_constraints(self, exclude: Collection[str] | None = None) -> None:
         """Skip the constraints on `state`, because saving retires any other version in the same state."""

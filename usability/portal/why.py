@@ -36,7 +36,7 @@ NOT_KNOWN = {
         "GAIA does not record when alerts were paused. A pause shows here only if it held back an alert."
     ),
     "profile": gettext_lazy(
-        "The signal or alert settings have changed since then. This answer uses today’s settings."
+        "GAIA does not know exactly which signal and alert settings applied at that time."
     ),
     "late_rows": gettext_lazy(
         "Some of the pupil’s earlier work arrived only later, so GAIA could not see it at that time."

@@ -1,8 +1,8 @@
 """Explains why a student was, or was not, on the teacher's screen at a past moment.
 
-The class's stored metrics up to that moment are replayed through the same fold that the workers run. Where an
-alert is stored, the record of what happened overrides the result of the replay. Some inputs of that time are
-not stored. They are listed in `not_known` and never guessed.
+The class's stored metrics up to that moment are replayed through the same fold that the workers run, each under
+the profiles that were active when it arrived. Where an alert is stored, the record of what happened overrides
+the result of the replay. Some inputs of that time are not stored. They are listed in `not_known`.
 
 An episode is dated by its metrics' timestamps, and its alert by when the worker wrote it. The two differ by
 minutes if the metrics arrived late or the worker was behind.
@@ -11,10 +11,12 @@ minutes if the metrics arrived late or the worker was behind.
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
-from itertools import pairwise
+from itertools import batched, pairwise
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -31,19 +33,20 @@ from usability.detection.detector import OUTCOMES
 from usability.detection.explain import Explanation, explain
 from usability.detection.observations import Observation
 from usability.detection.ordering import BACKLOG_MS, is_too_late
+from usability.detection.policy import Profile
 from usability.errors import Invalid, UsabilityError
 from usability.ingest.rows import least_id, rows_of_class
 from usability.ingest.stream import observation_of
-from usability.kinds import AlertState, AlertVerb, ProfileState
+from usability.kinds import AlertState, AlertVerb
 from usability.models import (
     AlertStep,
     Classroom,
-    DetectorProfile,
     Enrollment,
     TeacherDashboardAlert,
     UsabilityMetric,
 )
-from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms
+from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms, with_profiles
+from usability.profile_history import ProfileHistory
 from usability.querysets import OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT
 from usability.storage import partitions
 
@@ -52,6 +55,8 @@ LOOK_BACK = timedelta(hours=2)
 ROWS_LIMIT = 60_000
 SLICE_ROWS = 5_000
 CLASSES_LIMIT = 4
+# How many changes of the profiles a replay follows. Only a script would make more in two hours.
+CHANGES_LIMIT = 100
 QUERY_LIMIT_S = 5
 FOLD_LIMIT_S = 10.0
 # Concurrent replays per process. Each holds a database connection and competes for the GIL, so ten at once
@@ -135,6 +140,14 @@ class StudentWhy:
     classes: tuple[ClassWhy, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class _Stretch:
+    """A part of the replayed time in which no profile changed. It lasts until the next one begins."""
+
+    since_ms: int
+    policy: RoomPolicy
+
+
 def student_why(
     student_id: str,
     *,
@@ -185,11 +198,16 @@ def _explain_in_class(
 ) -> ClassWhy:
     is_present = now - at <= PRESENT
     policy = _policy_at(room, student_id, at, is_present=is_present)
-    observations, is_cut = _observations(room.pk, policy, at)
-    # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
-    policy = replace(policy, roster=policy.roster | {one.student_id for one in observations})
+    history = ProfileHistory.of_classroom(room.pk, since=at - LOOK_BACK)
+    changes = history.changes(at - LOOK_BACK, at)
+    stretches = [
+        _Stretch(to_ms(moment), with_profiles(policy, room.pk, history.active_at(moment)))
+        for moment in (at - LOOK_BACK, *changes[-CHANGES_LIMIT:])
+    ]
+    policy, late = stretches[-1].policy, max(one.policy.late for one in stretches)
+    observations, is_cut = _observations(room.pk, late, at)
     alerts = _alerts_at(room.pk, student_id, who, at)
-    state = _replay(room, observations, policy, to_ms(at))
+    state = _replay(room, observations, stretches, to_ms(at))
     found = explain(
         state,
         student_id,
@@ -211,9 +229,9 @@ def _explain_in_class(
     own = [one for one in observations if one.student_id == student_id and app_name in (None, one.app_name)]
     not_known = [
         *(() if is_present else ("pauses",)),
-        *(("profile",) if _has_profile_changed(room, at) else ()),
-        *_rows_not_replayed(room.pk, student_id, app_name, at, policy.late),
-        *_rows_skipped(room, own, policy),
+        *(("profile",) if len(changes) > CHANGES_LIMIT or history.is_inferred(at - LOOK_BACK, at) else ()),
+        *_rows_not_replayed(room.pk, student_id, app_name, at, late),
+        *_rows_skipped(room, own, stretches),
         *(("earlier_rows",) if is_cut else ()),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
@@ -231,10 +249,7 @@ def _explain_in_class(
 
 
 def _policy_at(room: Classroom, student_id: str, at: datetime, *, is_present: bool) -> RoomPolicy:
-    """Return the policy for the replay.
-
-    It combines today's rules, the roster at `at`, and as much of the teachers' controls at `at` as is stored.
-    """
+    """Return a policy with the roster at `at`, and as much of the teachers' controls at `at` as is stored."""
     policy = room_policies([room.pk], at, since=at - LOOK_BACK)[room.pk]
     controls = policy.controls
     if not is_present:
@@ -274,12 +289,11 @@ def _snooze_end(step: AlertStep) -> datetime | None:
     return datetime.fromisoformat(snoozed_until) if snoozed_until else None
 
 
-def _has_profile_changed(room: Classroom, at: datetime) -> bool:
-    """Return whether a detector profile for the class has become active, or stopped being so, since `at`."""
-    return DetectorProfile.objects.filter(
-        Q(classroom=room) | Q(classroom__isnull=True),
-        Q(state=ProfileState.ACTIVE, state_at__gt=at) | Q(active_until__gt=at),
-    ).exists()
+def _profile_for(observation: Observation, stretches: list[_Stretch]) -> Profile:
+    """Return the profile that applied to an observation when it arrived."""
+    later = bisect_right(stretches, observation.received_ms, lo=1, key=attrgetter("since_ms"))
+    policy = stretches[later - 1].policy
+    return policy.app_profiles.get(observation.app_name, policy.profile)
 
 
 def _suppressions(policy: RoomPolicy, student_id: str, at_ms: int) -> Iterator[str]:
@@ -295,9 +309,7 @@ def _suppressions(policy: RoomPolicy, student_id: str, at_ms: int) -> Iterator[s
 # ---------------------------------------------------------------- the replay
 
 
-def _observations(
-    classroom_id: uuid.UUID, policy: RoomPolicy, at: datetime
-) -> tuple[list[Observation], bool]:
+def _observations(classroom_id: uuid.UUID, late: timedelta, at: datetime) -> tuple[list[Observation], bool]:
     """Return the class's observations of the `LOOK_BACK` before `at`, in order of receipt.
 
     The second value says whether the oldest were cut off at `ROWS_LIMIT`.
@@ -312,7 +324,7 @@ def _observations(
                 set(ever_enrolled),
                 since=at - LOOK_BACK,
                 until=at,
-                late=policy.late,
+                late=late,
                 limit=ROWS_LIMIT + 1,
             )
     except OperationalError as slow:
@@ -346,50 +358,63 @@ def _rows_not_replayed(
     return [kind for kind, count in counts.items() if count]
 
 
-def _rows_skipped(room: Classroom, own: list[Observation], policy: RoomPolicy) -> Iterator[str]:
+def _rows_skipped(room: Classroom, own: list[Observation], stretches: list[_Stretch]) -> Iterator[str]:
     """Yield the kinds of a student's observations that the fold skipped.
 
     "ignored_rows" were too late for their own app's profile. "unordered_rows" are outcomes that a later one had
     overtaken. Counts of keys and clicks are not among them: an answer often overtakes a few, which hides no signal.
     """
-    in_time = [
-        one for one in own if not is_too_late(one, policy.app_profiles.get(one.app_name, policy.profile))
-    ]
+    in_time = [one for one in own if not is_too_late(one, _profile_for(one, stretches))]
     if len(in_time) < len(own):
         yield "ignored_rows"
     outcomes = [one for one in in_time if one.metric_type in OUTCOMES]
     may_be_overtaken = any(later.at_ms < earlier.at_ms for earlier, later in pairwise(outcomes))
     # The fold counts what it skips only for the whole class, so the student's outcomes are replayed alone.
-    if may_be_overtaken and _replay(room, outcomes, policy, outcomes[-1].received_ms).late:
+    if may_be_overtaken and _replay(room, outcomes, stretches, outcomes[-1].received_ms).late:
         yield "unordered_rows"
 
 
 def _replay(
-    room: Classroom, observations: list[Observation], policy: RoomPolicy, at_ms: int
+    room: Classroom, observations: list[Observation], stretches: list[_Stretch], at_ms: int
 ) -> ClassroomState:
-    """Replay the observations and return the class's state at `at_ms`.
-
-    The replay runs in slices only to check the time limit between them. Slicing does not affect the result.
-    """
+    """Replay the observations and return the class's state at `at_ms`."""
     began_s = time.monotonic()
+    # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
+    roster = stretches[-1].policy.roster | {one.student_id for one in observations}
     state = fold.start(str(room.pk))
-    for begin in range(0, max(1, len(observations)), SLICE_ROWS):
+    for piece, now_ms, policy in _steps(observations, stretches, at_ms):
         if time.monotonic() - began_s > FOLD_LIMIT_S:
             raise UsabilityError(
                 "overloaded", "The class's metrics could not be replayed in time; try again."
             )
-        piece = observations[begin : begin + SLICE_ROWS]
-        is_last = begin + SLICE_ROWS >= len(observations)
         state, _ = fold.step(
             state,
             piece,
-            now_ms=at_ms if is_last else piece[-1].received_ms,
-            roster=policy.roster,
+            now_ms=now_ms,
+            roster=roster,
             profile=policy.profile,
             app_profiles=policy.app_profiles,
             controls=policy.controls,
         )
     return state
+
+
+def _steps(
+    observations: list[Observation], stretches: list[_Stretch], at_ms: int
+) -> Iterator[tuple[Sequence[Observation], int, RoomPolicy]]:
+    """Yield the observations, the time and the policy of each step of a replay up to `at_ms`.
+
+    A stretch is sliced only so that the time limit can be checked in between. That does not affect the result.
+    """
+    begun = [one for one in stretches if one.since_ms <= at_ms]
+    ends_ms = [*(one.since_ms - 1 for one in begun[1:]), at_ms]
+    done = 0
+    for stretch, end_ms in zip(begun, ends_ms, strict=True):
+        end = bisect_right(observations, end_ms, key=attrgetter("received_ms"))
+        for piece in batched(observations[done:end], SLICE_ROWS, strict=False):
+            yield piece, piece[-1].received_ms, stretch.policy
+        yield (), end_ms, stretch.policy
+        done = end
 
 
 # ---------------------------------------------------------------- stored alerts
@@ -461,8 +486,7 @@ def _why(found: Explanation, alert: TeacherDashboardAlert | None, at: datetime) 
     recorded = _recorded(alert, at) if alert is not None else None
     status: str = found.status
     held_back, until_ms = str(found.held_back), found.until_ms
-    # The replay can get these wrong: it has today's profile, applies a snooze or a pause throughout, and is
-    # never behind.
+    # The replay can get these wrong: it applies a snooze or a pause throughout, and is never behind.
     if recorded is not None and (status != "closing" or at < recorded.raised_at):
         status, held_back, until_ms = _status_of(recorded, at), recorded.held_back, 0
     return Why(

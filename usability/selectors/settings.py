@@ -1,9 +1,8 @@
 """Queries for a class's settings page: the settings, their history, and the preview of an alert budget."""
 
 import datetime as dt
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from operator import attrgetter
 from typing import Any
 
 from django.db.models import Q
@@ -23,6 +22,7 @@ from usability.policies import (
     to_ms,
     utc_offset_minutes,
 )
+from usability.profile_history import ProfileHistory
 from usability.selectors.shapes import Pupil
 from usability.selectors.signals import name_of, roster_of
 from usability.selectors.trends import class_hours
@@ -79,6 +79,7 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
     )
     own = [one for one in versions if one.classroom_id]
     row = active_profiles([classroom]).get(classroom.pk) or DetectorProfile()
+    history = ProfileHistory(versions)
     tuned_apps, of_apps = app_profiles_in(classroom)
     return ClassSettings(
         classroom=classroom,
@@ -91,7 +92,7 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
         alert_burst=row.alert_burst,
         quiet_hours=tuple(row.quiet_hours),
         pupils=tuple(roster_of(classroom.pk).values()),
-        history=tuple(_version(one, versions) for one in own[:HISTORY]),
+        history=tuple(_version(one, history) for one in own[:HISTORY]),
     )
 
 
@@ -125,7 +126,7 @@ def _admin_parameters(parameters: Mapping[str, Any]) -> tuple[Any, ...]:
     return thresholds, parameters.get("class_stuck"), parameters.get("late_s")
 
 
-def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Version:
+def _version(row: DetectorProfile, history: ProfileHistory) -> Version:
     return Version(
         version=row.version,
         state=row.state,
@@ -133,21 +134,14 @@ def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Versi
         by=name_of(row.created_by),
         at=row.created_at,
         note=row.note,
-        changes=tuple(_changes(_profile_at(row.created_at, versions), row)),
+        changes=tuple(_changes(_profile_before(row, history), row)),
     )
 
 
-def _profile_at(at: dt.datetime, versions: Sequence[DetectorProfile]) -> DetectorProfile:
-    """Return the profile that was in force at `at`.
-
-    A row does not store every period in which it was active, so this is inferred. It is the version that has been
-    active ever since, or else the first to have stopped being active. The class's own versions take precedence.
-    """
-    existing = [one for one in versions if one.created_at < at]
-    still = [one for one in existing if one.is_active and one.state_at < at]
-    ended = [one for one in existing if one.active_until and one.active_until >= at]
-    possible = [*still, *sorted(ended, key=attrgetter("active_until"))]
-    return min(possible, key=lambda one: one.classroom_id is None, default=DetectorProfile())
+def _profile_before(row: DetectorProfile, history: ProfileHistory) -> DetectorProfile:
+    """Return the profile that was in force when `row` was made. The class's own takes precedence."""
+    active = history.active_at(row.created_at - dt.timedelta.resolution)
+    return min(active, key=lambda one: one.classroom_id is None, default=DetectorProfile())
 
 
 def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str, str, str]]:

@@ -24,6 +24,7 @@ from usability.push import hint_after_commit
 from usability.services.numbering import take_seq
 
 SETTING_FIELDS = ("parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
+_STATE_FIELDS = ("state", "state_at", "state_by", "active_until", "active_periods", "updated_at")
 # The advisory lock that serialises changes to profiles without a classroom: "gprf" in ASCII.
 _LOCK = 0x67707266
 
@@ -94,9 +95,9 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
             validate_profile(row)
         now = timezone.now()
         if row.is_active:
-            row.active_until = now
+            row.end_active_period(now)
         _enter_state(row, state, who, now)
-        row.save(update_fields=["state", "state_at", "state_by", "active_until", "updated_at"])
+        row.save(update_fields=_STATE_FIELDS)
     return row
 
 
@@ -132,10 +133,11 @@ def _enter_state(row: DetectorProfile, state: str, who: Any, now: dt.datetime) -
         others = DetectorProfile.objects.filter(
             classroom=row.classroom, app_name=row.app_name, state=state
         ).exclude(pk=row.pk)
-        ended = {"active_until": now} if row.is_active else {}
-        others.update(
-            state=ProfileState.RETIRED, state_at=now, state_by=row.state_by, updated_at=now, **ended
-        )
+        if replaced := others.first():
+            if replaced.is_active:
+                replaced.end_active_period(now)
+            replaced.state, replaced.state_at, replaced.state_by = ProfileState.RETIRED, now, row.state_by
+            replaced.save(update_fields=_STATE_FIELDS)
     if state != ProfileState.DRAFT and row.classroom is not None:
         hint_after_commit(row.classroom.pk, take_seq(row.classroom.pk), kind="class")
 
