@@ -71,7 +71,7 @@ pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
 
 def all_turns(duties, room, now, *, held):
-    return [duties.step(held=held, classroom_ids=[room.pk], now=now) for _ in range(11)]
+    return [duties.step(held=held, classroom_ids=[room.pk], now=now) for _ in range(12)]
 
 
 def test_each_due_duty_runs_once(room, alice, raised):

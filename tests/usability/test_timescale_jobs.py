@@ -1,4 +1,4 @@
-"""TimescaleDB's background jobs, which must not make GAIA's queries wait for a backup."""
+"""TimescaleDB's background jobs, which must neither make GAIA's queries wait for a backup nor stop unnoticed."""
 
 import datetime as dt
 from importlib import import_module
@@ -6,11 +6,13 @@ from importlib import import_module
 import pytest
 from django.db import connection, transaction
 from django.utils import timezone
+from prometheus_client import REGISTRY
 
 from tests.locks import run_concurrently, until_waited_for
 from tests.polling import eventually
 from usability.models import UsabilityMetric
 from usability.storage import hours, partitions
+from usability.worker.duties import Duties
 from usability.worker.ownership import LEASE
 
 JOBS = "timescaledb_information.jobs"
@@ -83,3 +85,48 @@ def test_migration_0031_keeps_an_operators_choice_of_compression(ages):
     assert (
         values_of(f"SELECT config ->> 'compress_after' FROM {JOBS} WHERE config ? 'compress_after'") == ages
     )
+
+
+def is_refresh_reported() -> bool:
+    now = timezone.now()
+    duties = Duties(now, is_detecting=False)
+    for _ in range(10):
+        duties.step(held=[0], classroom_ids=[], now=now)
+    return REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "refresh"}) == 1
+
+
+def test_refresh_is_not_reported_before_it_is_overdue():
+    assert not is_refresh_reported()
+
+
+def test_deleted_refresh_policy_is_reported(monkeypatch, caplog):
+    monkeypatch.setattr(hours, "REFRESH_OVERDUE", dt.timedelta())
+
+    values_of("SELECT remove_continuous_aggregate_policy(%s)", hours.TABLE)
+
+    assert is_refresh_reported()
+    assert "TimescaleDB has not refreshed usability_metrics_hourly" in caplog.text
+
+
+@pytest.mark.django_db(transaction=True)
+def test_refresh_that_fails_is_reported_until_it_succeeds_again(monkeypatch):
+    # The job is due every minute, so this gives it two seconds.
+    monkeypatch.setattr(hours, "REFRESH_OVERDUE", dt.timedelta(seconds=-58))
+
+    def after_a_start() -> tuple[str | None, bool]:
+        start_jobs("end_offset")
+        (status,) = values_of(
+            f"SELECT last_run_status FROM {JOBS} JOIN timescaledb_information.job_stats USING (job_id)"
+            " WHERE config ? 'end_offset'"
+        )
+        return status, is_refresh_reported()
+
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE PUBLICATION everything FOR ALL TABLES")
+        try:
+            store(age_days=2)
+            eventually(lambda: after_a_start() == ("Failed", True), pause_s=0.5)
+        finally:
+            cursor.execute("DROP PUBLICATION everything")
+
+    eventually(lambda: after_a_start() == ("Success", False), pause_s=0.5)

@@ -49,6 +49,8 @@ LONGEST_S = 1800.0
 # would be retried forever and nothing after it would be counted.
 STEP_TIMEOUT = "2s"
 SHORTEST_TIMEOUT = "60s"
+# How long after it was due a continuous aggregate's refresh may still lack a success.
+REFRESH_OVERDUE = dt.timedelta(minutes=30)
 
 # SQL conditions on a metric. They cannot raise, whatever its metadata holds, because one odd row must not
 # block the others.
@@ -133,6 +135,21 @@ _ADD_ROLLUP_ROWS = _ADD.format(
     " AND (student_id, date_bin('1 hour', \"timestamp\", TIMESTAMPTZ '2000-01-01Z'), app_name, metric_type,"
     f" {_CLASS}) IN (SELECT * FROM unnest(%s::text[], %s::timestamptz[], %s::text[], %s::text[], %s::uuid[]))"
 )
+# The time since the refresh last succeeded, and how often it should. It cannot have run before the server started
+# or the aggregate was created. Depending on the version, its job is listed under the view or under its hypertable.
+_LAST_REFRESH = f"""
+SELECT now() - greatest(max(last_successful_finish), pg_postmaster_start_time(), (SELECT max(applied) FROM django_migrations)),
+  coalesce(min(schedule_interval), INTERVAL '0')
+FROM timescaledb_information.continuous_aggregates, timescaledb_information.jobs
+  LEFT JOIN timescaledb_information.job_stats USING (job_id)
+WHERE view_schema = current_schema AND view_name = '{TABLE}' AND proc_name = 'policy_refresh_continuous_aggregate'
+  AND (jobs.hypertable_schema, jobs.hypertable_name) IN (
+    (view_schema, view_name), (materialization_hypertable_schema, materialization_hypertable_name))
+"""  # noqa: S608 - a constant
+
+
+class RefreshOverdue(Exception):
+    """TimescaleDB no longer refreshes the rollup, which therefore keeps the rows of expired and erased metrics."""
 
 
 def create_statements(*, timescale: bool, licence: str | None) -> tuple[str, ...]:
@@ -218,6 +235,19 @@ def count_step(*, now: dt.datetime) -> int:
             mark.step_s = max(SHORTEST_S, mark.step_s / 8)
             mark.save(update_fields=["step_s"])
         return 0
+
+
+def check_refresh() -> None:
+    """Raise `RefreshOverdue` if the continuous aggregate's job keeps failing, does not run or has been deleted."""
+    if not _is_kept_by_timescale():
+        return
+    with connection.cursor() as cursor:
+        age, every = cursor.execute(_LAST_REFRESH).fetchone()
+    if age > every + REFRESH_OVERDUE:
+        raise RefreshOverdue(
+            f"TimescaleDB has not refreshed {TABLE} for {age.total_seconds() // 60:.0f} min;"
+            " see timescaledb_information.job_stats and job_errors"
+        )
 
 
 def is_mark_just_after(now: dt.datetime) -> bool:

@@ -78,6 +78,7 @@ EXPIRY_EVERY = dt.timedelta(seconds=30)
 HANDS_EVERY = dt.timedelta(seconds=5)
 UPKEEP_EVERY = dt.timedelta(hours=1)
 HOURS_EVERY = dt.timedelta(seconds=2)
+REFRESH_CHECKS_EVERY = dt.timedelta(minutes=5)
 # Every sweep for rows that the stream missed scans all pages written since the last BRIN summary, and
 # detection may have to wait for it.
 PAGES_EVERY = dt.timedelta(seconds=15)
@@ -144,6 +145,7 @@ class Duties:
             every = BATCH_IDS_BEHIND_EVERY if self._has_old_batch_ids else BATCH_IDS_EVERY
             duties["batch ids"] = (every, lambda: self._forget_batch_ids(now))
             duties["hours"] = (HOURS_EVERY, lambda: count_hours(now))
+            duties["refresh"] = (REFRESH_CHECKS_EVERY, _check_refresh)
         if FIRST in held and self._is_detecting:
             every = dt.timedelta() if self._left.get("effects") else EFFECTS_EVERY
             duties["effects"] = (every, lambda: self._measure_effects(now))
@@ -296,6 +298,11 @@ def count_hours(now: dt.datetime) -> int:
     below the watermark and never be counted.
     """
     return hours.count_step(now=now) if is_clock_trusted(now) or hours.is_mark_just_after(now) else 0
+
+
+def _check_refresh() -> int:
+    hours.check_refresh()
+    return 0
 
 
 def upkeep(now: dt.datetime) -> int:
