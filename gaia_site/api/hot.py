@@ -10,6 +10,7 @@ import asyncio
 import functools
 import hashlib
 import re
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -73,6 +74,7 @@ class HotRequest(msgspec.Struct, frozen=True):
     - `site` is the ASGI application, for making further requests on behalf of the same caller.
     - `path_values` holds the parameters of the route's path template.
     - `attempt` is set if the request has an Idempotency-Key and the route stores responses.
+    - `began_s` is the Unix time at which the request was taken up, before its caller was checked or its body read.
     """
 
     method: str
@@ -84,6 +86,7 @@ class HotRequest(msgspec.Struct, frozen=True):
     site: Application
     path_values: dict[str, str] = {}
     attempt: idempotency.Attempt | None = None
+    began_s: float = msgspec.field(default_factory=time.time)
 
     @property
     def content_type(self) -> str:
@@ -232,6 +235,7 @@ class Hot:
         receive: Receive,
         send: Send,
     ) -> None:
+        began_s = time.time()
         extra: dict[str, str] = {}
         try:
             query_string = scope["query_string"]
@@ -258,7 +262,9 @@ class Hot:
                 check_student_body_size(body)
             method, path = scope["method"], scope["path"].rstrip("/")
             attempt = _attempt(principal, method, path, headers, body) if route.keeps_answers else None
-            request = HotRequest(method, path, query, headers, body, principal, self, values, attempt)
+            request = HotRequest(
+                method, path, query, headers, body, principal, self, values, attempt, began_s
+            )
             answer = await self._answer(route, request, receive)
         except ClientGone:
             return

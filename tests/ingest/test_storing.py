@@ -6,6 +6,7 @@ import math
 from contextlib import suppress
 from unittest.mock import AsyncMock
 
+import msgspec
 import psycopg
 import pytest
 from asgiref.sync import sync_to_async
@@ -14,7 +15,7 @@ from uuid_utils.compat import uuid7
 
 from gaia_site.api.hot import HotResponse
 from gaia_site.problems import Problem
-from tests.ingest.senders import app_key, metric, send_batch
+from tests.ingest.senders import app_key, metric, request, send_batch
 from tests.polling import eventually
 from usability.ingest.decode import BATCH_LIMIT
 from usability.ingest.endpoint import Ingest, _conninfo
@@ -103,6 +104,16 @@ async def test_duplicate_batch_id_is_acknowledged_and_not_stored_again(ingest: I
     assert (first.body["duplicate"], second.body["duplicate"]) == (False, True)
     assert second.body["accepted"] == 2
     assert len(await rows()) == 2
+
+
+async def test_time_that_a_body_took_to_arrive_is_not_taken_for_clock_skew(ingest: Ingest) -> None:
+    sent_at = dt.datetime.now(tz=dt.UTC) - dt.timedelta(seconds=8)
+    slow = request({"sent_at": sent_at.isoformat(), "metrics": [metric(timestamp=sent_at.isoformat())]})
+
+    await ingest.take(msgspec.structs.replace(slow, began_s=sent_at.timestamp()))
+
+    (row,) = await rows()
+    assert abs(row.timestamp - sent_at) < dt.timedelta(milliseconds=1)
 
 
 async def test_retry_with_a_new_sent_at_is_a_duplicate(ingest: Ingest) -> None:

@@ -17,7 +17,9 @@ from hypothesis import strategies as st
 from prometheus_client import REGISTRY
 
 from gaia_site.problems import Problem
+from tests.broker import OwnRedis
 from tests.ingest.senders import app_key, metric, send_batch, stored_rows_of
+from tests.polling import until
 from usability.ingest import stream
 from usability.ingest.copy import Encoded, ids_from
 from usability.ingest.endpoint import Ingest, _conninfo
@@ -254,8 +256,30 @@ async def test_tls_certificates_are_loaded_once_across_reconnects(monkeypatch: p
     for _ in range(2):
         streamer._waiting[0] = []
         await streamer._publish_until_idle()
+        await streamer._subscribing
 
     assert len(read) == 1
+
+
+async def test_publisher_stays_subscribed_while_idle_and_again_after_redis_restarts(
+    own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "IDLE_CLOSE_S", 0.01)
+    streamer = stream.Streamer(own_redis.url)
+    row = (bytes(16), None, "present", "maths", "keypress", 1.0, 0)
+
+    def publishers() -> int:
+        return own_redis.client.pubsub_numsub(stream.PUBLISHERS)[0][1]
+
+    for _ in range(2):
+        own_redis.stop()
+        own_redis.start()
+        streamer.hand_over([Encoded([], range(0), {3: stream.packed([row])}, [])])
+        await asyncio.gather(streamer._task, until(lambda: publishers() == 1))
+        assert publishers() == 1
+
+    await streamer.close()
+    await until(lambda: publishers() == 0)
 
 
 async def test_rows_stored_while_the_connection_closes_are_still_published(

@@ -15,8 +15,9 @@ import pytest
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, publish_rows
 
+from tests.polling import eventually
 from usability.ingest.buffer import COMMIT_TIMEOUT_S, QUEUED_MAX_S
-from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of, observation_of
+from usability.ingest.stream import FIELD, KEEP_ENTRIES, PUBLISHERS, key_of, observation_of
 from usability.models import UsabilityMetric
 from usability.worker import floods, stored_stream
 from usability.worker.stored_stream import REDIS_RETRY_S, SWEEP_EVERY_S, StoredStream, StreamReader
@@ -156,6 +157,23 @@ def test_table_is_swept_at_once_only_if_redis_was_flushed(own_redis, lesson, is_
     another.follow([4])
 
     assert ids(stream.read(classes, clock(), block_ms=0)) == ({lost.id} if is_emptied else set())
+
+
+@pytest.mark.parametrize("has_died", [True, False])
+def test_table_is_swept_at_once_when_a_web_process_dies_before_publishing(own_redis, lesson, has_died):
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk.bytes]
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    with own_redis.client.pubsub() as web:
+        web.subscribe(PUBLISHERS)
+        web.get_message(timeout=5)
+        stream.follow([3])
+        stream.read(classes, clock(), block_ms=0)
+        (lost,) = kept([lesson.does(29, "p1", "answer")])
+        if has_died:
+            web.close()
+            eventually(lambda: own_redis.client.pubsub_numsub(PUBLISHERS)[0][1] == 0)
+
+        assert ids(stream.read(classes, clock(), block_ms=0)) == ({lost.id} if has_died else set())
 
 
 def test_row_whose_id_has_no_timestamp_does_not_block_other_rows(lesson):

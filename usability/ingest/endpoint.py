@@ -37,6 +37,7 @@ from usability.ingest.batch import Batch, BatchKey, Mismatch, Overloaded, Refuse
 from usability.ingest.buffer import WriteBuffer
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
+from usability.ingest.in_flight import BodiesInFlight, too_many_waiting
 from usability.ingest.repeats import Outcome, codes_of, first_delivery, may_have_passed
 from usability.ingest.stream import Streamer
 from usability.ingest.turns import Ticker, TurnQueue
@@ -54,6 +55,10 @@ SHORT_BYTES = 16 * 1024
 # have their own queue. They wait in it for at most half of gaia.js's request timeout.
 BACKLOG_BYTES = 6 * 1024
 BACKLOG_WAIT_S = 10.0
+# The most bytes of decompressed bodies in that queue, and from there until the response. A decoded body takes
+# up to five times its size, and waits for PostgreSQL before it reaches the write buffer, which has its own limit.
+BACKLOGS_LIMIT_BYTES = 64 * 1024 * 1024
+TAKEN_LIMIT_BYTES = 24 * 1024 * 1024
 # Maximum age of the cached custom metric types and of the cached roster.
 OWN_TYPES_MAX_S = 5.0
 ROSTER_MAX_S = 20.0
@@ -97,6 +102,8 @@ class Ingest:
     def __init__(self, conninfo: str, redis_url: str | None) -> None:
         self._turns = TurnQueue()
         self._backlogs = TurnQueue()
+        self._in_backlogs = BodiesInFlight(BACKLOGS_LIMIT_BYTES)
+        self._taken = BodiesInFlight(TAKEN_LIMIT_BYTES)
         self._pupils = Ticker(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
         self._buffer = WriteBuffer(conninfo, self._streamer.hand_over, unconfirmed=self._streamer.leave_gap)
@@ -118,20 +125,23 @@ class Ingest:
         await self._streamer.close()
 
     async def take(self, request: HotRequest) -> HotResponse:
-        """Handle a request: 202 once the batch is durable, 200 for `validate_only`, or 503 on timeout."""
-        arrived_at = dt.datetime.now(tz=dt.UTC)
+        """Handle a request: 202 once the batch is durable, 200 for `validate_only`, or 503 if overloaded."""
+        # The time that the body took to arrive must not pass for a sender's clock that is behind.
+        arrived_at = dt.datetime.fromtimestamp(request.began_s, tz=dt.UTC)
         try:
             if request.principal.is_pupil or "origin" in request.headers:
                 await self._throttle_browser(request.body)
-            async with asyncio.timeout(TAKE_TIMEOUT_S):
-                return await self._take(request, arrived_at)
+            with self._taken.holding(len(request.body)):
+                async with asyncio.timeout(TAKE_TIMEOUT_S):
+                    return await self._take(request, arrived_at)
         except TimeoutError as error:
             raise _timeout_problem() from error
 
     async def _throttle_browser(self, body: bytes) -> None:
         if len(body) > BACKLOG_BYTES:
-            async with asyncio.timeout(BACKLOG_WAIT_S):
-                await self._backlogs.next()
+            with self._in_backlogs.holding(len(body)):
+                async with asyncio.timeout(BACKLOG_WAIT_S):
+                    await self._backlogs.next()
         elif b'"help_request"' not in body:
             await self._pupils.next()
 
@@ -302,9 +312,7 @@ class Ingest:
         try:
             return await self._buffer.store(batch)
         except Overloaded as error:
-            raise Problem(
-                "overloaded", "Too many metrics are waiting to be stored. Send the batch again later."
-            ) from error
+            raise too_many_waiting() from error
         except Unavailable as error:
             raise _timeout_problem() from error
         except Mismatch as error:

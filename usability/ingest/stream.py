@@ -2,7 +2,8 @@
 
 The stream is only a fast path; the table is the source of truth. Each web process numbers its entries per
 partition, so a reader notices a gap (Redis was down, an entry was trimmed, a process died between commit and
-publish) and reads those rows from the table with `usability.ingest.rows`.
+publish) and reads those rows from the table with `usability.ingest.rows`. A process that dies leaves no later
+entry, so each also stays subscribed to the channel `PUBLISHERS`, and readers notice when it has fewer subscribers.
 
 An entry has the key `gaia:m:{partition}` and one field, `d`, which is an `Entry` in msgpack. Only commands of
 Redis 6.2 are used.
@@ -26,6 +27,7 @@ import redis.asyncio
 from prometheus_client import Counter
 from redis.exceptions import RedisError
 
+from gaia_site.broker import ONCE_MORE
 from usability.detection.observations import NO_METADATA, Observation, TypedMetadata, from_typed_metric
 
 if TYPE_CHECKING:
@@ -35,6 +37,7 @@ log = logging.getLogger("gaia.ingest")
 
 FIELD = b"d"
 VERSION = 1
+PUBLISHERS = "gaia:publishers"
 # How long an entry stays in the stream. A reader that lags further falls back to the table.
 KEEP_MS = 30_000
 # An idle stream expires after this long. It is much longer than KEEP_MS because a new stream takes its ids
@@ -159,6 +162,7 @@ class Streamer:
         self._task: asyncio.Task[None] | None = None
         self._closing = False
         self._ahead: set[int] = set()
+        self._subscribing: asyncio.Task[None] | None = None
 
     def hand_over(self, stored: Sequence[Encoded]) -> None:
         """Queue the rows of one commit for publishing, without blocking.
@@ -190,6 +194,9 @@ class Streamer:
         if self._task is not None:
             await asyncio.wait([self._task], timeout=2 * TIMEOUT_S)
             self._task.cancel()
+        if self._subscribing is not None:
+            await asyncio.wait([self._subscribing], timeout=TIMEOUT_S)
+            await self._subscription.aclose()
 
     @cached_property
     def _client(self) -> redis.asyncio.Redis:
@@ -202,9 +209,17 @@ class Streamer:
             self._url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
         )
 
+    @cached_property
+    def _subscription(self) -> redis.asyncio.client.PubSub:
+        """The subscription to `PUBLISHERS`. It has a client of its own, because it outlasts idle periods."""
+        assert self._url is not None
+        return redis.asyncio.Redis.from_url(self._url, retry=ONCE_MORE).pubsub()
+
     async def _publish_until_idle(self) -> None:
         """Publish the queue over one connection, and return once it stays empty so that no idle task remains."""
         while self._waiting:  # more rows may have arrived while the connection was closing
+            if self._subscribing is None or self._subscribing.done():
+                self._subscribing = asyncio.create_task(self._subscribe(), name="ingest-subscribe")
             try:
                 async with self._client as client:
                     while self._waiting:
@@ -215,6 +230,15 @@ class Streamer:
                 self._drop(*self._take())
                 await asyncio.sleep(PAUSE_S)
                 self._drop(*self._take())
+
+    async def _subscribe(self) -> None:
+        """Subscribe, or renew a subscription that Redis has lost. After a failure, the next connection tries again."""
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                await self._subscription.subscribe(PUBLISHERS)
+                await self._subscription.get_message(timeout=None)  # the confirmation
+        except RedisError, OSError, TimeoutError:
+            await self._subscription.aclose()
 
     async def _wait_for_rows(self) -> None:
         """Wait for more rows. An entry costs its writer and readers the same however many rows it has."""

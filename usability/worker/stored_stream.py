@@ -30,6 +30,7 @@ from usability.ingest.stream import (
     GONE_MS,
     KEEP_ENTRIES,
     KEEP_MS,
+    PUBLISHERS,
     StreamRow,
     decode_entry,
     key_of,
@@ -87,6 +88,7 @@ class StreamReader:
         self._positions: dict[int, str] = {}
         self._numbers: dict[bytes, dict[int, int]] = {}  # last entry number, by origin and partition
         self._marker_key = f"gaia:reader:{uuid.uuid4().hex}"
+        self._publishers = 0
         self._retry_at_s = float("-inf")
         self.is_up = False
         self.has_gap = False
@@ -207,14 +209,19 @@ class StreamReader:
         return True
 
     def _probe(self) -> None:
-        """Refresh this reader's marker key, and report a gap if the key was missing. Raises RedisError.
+        """Refresh this reader's marker key, and report a gap if it was missing or a publisher has gone.
 
-        Reads alone cannot detect a Redis that rejects writes or was flushed: they succeed, and the stream
-        just looks idle.
+        Reads alone cannot detect a Redis that rejects writes or was flushed, or a web process that died between a
+        commit and its entry: they succeed, and the stream just looks idle. Raises RedisError.
         """
         assert self._client is not None
-        if self._client.set(self._marker_key, "", px=GONE_MS, get=True) is None:
+        pipeline = self._client.pipeline(transaction=False)
+        pipeline.set(self._marker_key, "", px=GONE_MS, get=True)
+        pipeline.pubsub_numsub(PUBLISHERS)
+        marker, [(_, publishers)] = pipeline.execute()
+        if marker is None or publishers < self._publishers:
             self.has_gap = True
+        self._publishers = publishers
 
     def _end_of(self, partition: int) -> str:
         assert self._client is not None
