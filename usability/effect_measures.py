@@ -73,12 +73,14 @@ class BeforeAfter:
 class MeasureSeries:
     """The measurements of a `Stretch` in half-minute bins, numbered from its start.
 
-    `counts` has the bins for which the app sent data, and `lesson` the bins in which a lesson was running.
+    `counts` has the bins for which the app sent data, `lesson` the bins in which a lesson was running, and
+    `in_company` those in which any classmate was working.
     """
 
     measure: str
     counts: dict[int, Share] = field(default_factory=dict)
     lesson: set[int] = field(default_factory=set)
+    in_company: set[int] = field(default_factory=set)
 
     def around(self, after_s: int = 0) -> BeforeAfter:
         """Return the measure before and after the time `after_s` (a multiple of `BIN_S`) into the stretch."""
@@ -87,16 +89,16 @@ class MeasureSeries:
 
     def _of(self, bins: range) -> Share:
         sent = {place: self.counts[place] for place in bins if place in self.counts}
-        if self.measure != WORKING or not sent:
+        # Silence is an outcome only during a lesson. At any other time, the student may have gone home.
+        if self.measure != WORKING or not (sent or self.lesson):
             rights = [one.right for one in sent.values()]
             # A bin of steady typing is worth several trials.
             design_effect = dispersion(rights) if self.measure == UNCORRECTED else 1.0
             return Share(sum(rights), sum(one.n for one in sent.values()), design_effect)
-        # Time before a lesson or after the bell does not count as inactivity. If no lesson was detected, all
-        # bins count.
-        worked = {place for place, one in sent.items() if one.right}
-        counted = worked | self.lesson.intersection(bins) if self.lesson else bins
-        return Share(len(worked), len(counted))
+        # Time before a lesson or after the bell does not count. If too few were present for a lesson, any classmate
+        # shows when that was. For a student who worked alone, all bins count.
+        counted = set(bins).intersection(self.lesson or self.in_company or bins)
+        return Share(sum(place in counted for place, one in sent.items() if one.right), len(counted))
 
 
 _STRETCHES = """
@@ -132,11 +134,11 @@ SELECT s.k, {_BIN}, coalesce(sum(m.metric_value) FILTER (WHERE m.metric_type = '
 GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_MIN}
 """,
 }
-# The bins in which a lesson was running: enough classmates were active, and the student's latest metric was
-# not from another classroom. The query stops at the required number of classmates, and reads one row of each.
+# The bins in which a classmate was active and the student's latest metric was not from another classroom, and
+# whether enough were active for a lesson. The query stops at that number of classmates, and reads one row of each.
 # As in `policies.roster_at`, a classmate still counts on the day of leaving.
 _LESSON = f"""
-SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int
+SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int, active.n = others.needed
 FROM {_STRETCHES}
 CROSS JOIN LATERAL (
   SELECT array_agg(student_id) AS pupils, ceil(count(*) * {LESSON_SHARE}) AS needed FROM (
@@ -146,14 +148,14 @@ CROSS JOIN LATERAL (
     ORDER BY hashtext(student_id) LIMIT {CLASSMATES_MAX}) AS sample
 ) AS others
 CROSS JOIN generate_series(s.begins, s.ends - interval '1 s', interval '{BIN_S} s') AS bin
-WHERE others.needed > 0 AND others.needed = (SELECT count(*) FROM (
+CROSS JOIN LATERAL (SELECT count(*) AS n FROM (
   SELECT FROM unnest(others.pupils) AS other CROSS JOIN LATERAL (
     SELECT FROM usability_metrics m
     WHERE m.student_id = other AND m."timestamp" >= bin AND m."timestamp" < bin + interval '{BIN_S} s'
       AND {_OF_ALL} AND {_IS_WORK} AND {_IS_HERE}
     ORDER BY m."timestamp" LIMIT 1) AS one
-  LIMIT others.needed) AS at_work)
-  AND coalesce((
+  LIMIT others.needed) AS at_work) AS active
+WHERE active.n > 0 AND coalesce((
     SELECT {_IS_HERE} FROM usability_metrics m
     WHERE m.student_id = s.student AND m."timestamp" >= s.begins AND m."timestamp" < bin + interval '{BIN_S} s' AND {_OF_ALL}
     ORDER BY m."timestamp" DESC LIMIT 1), true)
@@ -166,8 +168,10 @@ def measured(stretches: Sequence[Stretch]) -> list[MeasureSeries]:
     for measure, query in _COUNTS.items():
         for key, place, good, n in _rows(query, stretches, measure):
             series[key].counts[place] = Share(float(good), n)
-    for key, place in _rows(_LESSON, stretches, WORKING, days=_school_days(stretches)):
-        series[key].lesson.add(place)
+    for key, place, is_lesson in _rows(_LESSON, stretches, WORKING, days=_school_days(stretches)):
+        series[key].in_company.add(place)
+        if is_lesson:
+            series[key].lesson.add(place)
     return series
 
 

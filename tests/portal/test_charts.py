@@ -183,6 +183,21 @@ def test_help_chart_title_matches_the_effect_verdict(verdict, finding):
     assert chart.finding == finding
 
 
+@pytest.mark.parametrize(
+    ("compared", "finding"),
+    [
+        ("like_without_help", "Right answers rose after help, but not clearly more than without"),
+        ("insufficient_data", "Right answers rose after help; too few unhelped moments to compare"),
+    ],
+)
+def test_help_chart_title_claims_no_comparison_that_was_not_made(compared, finding):
+    effect = Effect("better", 0.5, 50, 0.4, 0.6, 0.6, 50, 0.5, 0.7, 600, compared=compared)
+
+    (chart,) = trend_charts.help_charts(replace(trends(1), help_kinds=(HelpKind("hinted", 12, effect),)))
+
+    assert chart.finding == finding
+
+
 def test_drop_across_completed_weeks_is_reported_as_a_trend():
     chart = trend_charts.share_chart(trends(15, 14, 3, 2, 15))
 

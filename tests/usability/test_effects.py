@@ -156,6 +156,31 @@ def test_inactivity_counts_only_while_a_quarter_of_the_classmates_work(room, noo
     assert (found.before, found.after) == (Share(4, 10), Share(2, 8))
 
 
+@pytest.mark.parametrize(("begins", "shares"), [(-10, [(8, 20), (0, 20)]), (0, [(0, 20), (8, 20)])])
+def test_silence_throughout_a_lesson_is_an_outcome_and_not_missing_data(room, noon, begins, shares):
+    at_work(room, ("p1", "p2"), noon - 10 * MINUTE, 20)
+    at_work(room, ("p0",), noon + begins * MINUTE, 4)
+
+    found = around(Stretch(("p0",), APP, noon, "working", room.pk))
+
+    assert [found.before, found.after] == [Share(*one) for one in shares]
+
+
+def test_work_after_the_bell_does_not_make_up_for_inactivity_before_it(room, noon):
+    at_work(room, ("p1", "p2"), noon - 10 * MINUTE, 13)
+    at_work(room, ("p0",), noon + 3 * MINUTE, 7)
+
+    assert around(Stretch(("p0",), APP, noon, "working", room.pk)).after == Share(0, 6)
+
+
+@pytest.mark.parametrize(("minutes", "after"), [(12, Share(4, 4)), (5, Share(0, 0))])
+def test_any_classmate_shows_the_bell_if_too_few_are_present_for_a_lesson(room, noon, minutes, after):
+    at_work(room, ("p1",), noon - 10 * MINUTE, 12)
+    at_work(room, ("p0",), noon - 10 * MINUTE, minutes)
+
+    assert around(Stretch(("p0",), APP, noon, "working", room.pk)).after == after
+
+
 def test_lesson_time_is_not_shown_by_the_students_own_work(room, noon):
     at_work(room, ("p0", "p1"), noon, 1)
 

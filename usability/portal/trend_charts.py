@@ -212,6 +212,7 @@ FINDINGS = {
         gettext_lazy("Right answers rose more after “%(kind)s” than without help"),
         gettext_lazy("Right answers fell after “%(kind)s”"),
         gettext_lazy("Right answers rose after help, but not clearly more than without"),
+        gettext_lazy("Right answers rose after help; too few unhelped moments to compare"),
         gettext_lazy("No clear change in right answers after help"),
     ),
     "working": (
@@ -219,6 +220,7 @@ FINDINGS = {
         gettext_lazy("Working time rose more after “%(kind)s” than without help"),
         gettext_lazy("Working time fell after “%(kind)s”"),
         gettext_lazy("Working time rose after help, but not clearly more than without"),
+        gettext_lazy("Working time rose after help; too few unhelped moments to compare"),
         gettext_lazy("No clear change in working time after help"),
     ),
     "uncorrected_typing": (
@@ -226,6 +228,7 @@ FINDINGS = {
         gettext_lazy("Corrections fell more after “%(kind)s” than without help"),
         gettext_lazy("Corrections rose after “%(kind)s”"),
         gettext_lazy("Corrections fell after help, but not clearly more than without"),
+        gettext_lazy("Corrections fell after help; too few unhelped moments to compare"),
         gettext_lazy("No clear change in corrections after help"),
     ),
 }
@@ -285,7 +288,7 @@ def _points_of(share: Share) -> tuple[float, float, float]:
 
 def _help_finding(measure: str, kinds: list[tuple[str, Effect]]) -> str:
     """Return a title that claims no more than the intervals and the comparison with no help support."""
-    of_all, of_one, went_down, went_up, unclear = FINDINGS[measure]
+    of_all, of_one, went_down, went_up, not_compared, unclear = FINDINGS[measure]
     better = [(label, effect) for label, effect in kinds if effect.verdict == "better"]
     more = [label for label, effect in better if effect.compared == "more_than_without_help"]
     if more and len(more) == len(kinds) > 1:
@@ -294,7 +297,10 @@ def _help_finding(measure: str, kinds: list[tuple[str, Effect]]) -> str:
         return str(of_one) % {"kind": more[0]}
     if worse := [label for label, effect in kinds if effect.verdict == "worse"]:
         return str(went_down) % {"kind": worse[0]}
-    return str(went_up if better else unclear)
+    if not better:
+        return str(unclear)
+    is_compared = any(effect.compared != "insufficient_data" for _label, effect in better)
+    return str(went_up if is_compared else not_compared)
 
 
 # ---------------------------------------------------------------- kinds of signals, ratings
