@@ -43,3 +43,13 @@ class Conflict(UsabilityError):
 
     def __init__(self, detail: str) -> None:
         super().__init__("conflict", detail)
+
+
+class SeatsChanged(Conflict):
+    """Somebody else has moved students whom the caller wants to move. `seats` maps each to their stored seat."""
+
+    def __init__(self, seats: dict[str, str]) -> None:
+        super().__init__(
+            f"The seats of {', '.join(seats)} have changed since you read them. Read them again."
+        )
+        self.seats = seats

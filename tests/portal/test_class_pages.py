@@ -721,6 +721,52 @@ def test_saving_seats_keeps_a_co_teachers_concurrent_change(as_alice, classroom,
     assert seats == {"s-0": "A1", "s-1": "E5", "s-2": "D4"}
 
 
+def seat_table(page):
+    """Return what the seats form of a settings page would submit."""
+    return dict(re.findall(r'name="((?:seat|was):[^"]+)"\s+value="([^"]*)"', page.text)) | {"part": "seats"}
+
+
+@pytest.mark.parametrize("third_seat", ["D4", "typo"])
+def test_moving_students_whom_a_co_teacher_has_moved_is_refused_and_names_them_all(
+    as_alice, classroom, bob, third_seat
+):
+    table = seat_table(page_of(as_alice, classroom, "settings"))
+    services.set_seats(classroom.pk, who=bob, seats={"s-0": "A5", "s-1": ""})
+
+    answer = as_alice.post(
+        reverse("portal:settings", args=[classroom.pk]),
+        table | {"seat:s-0": "H5", "seat:s-1": "H6", "seat:s-2": third_seat},
+    )
+
+    assert answer.status_code == 409
+    assert "somebody else moved Bartek Wolski (A5), Noor Aziz (no seat)." in answer.text
+    assert dict(classroom.enrollments.values_list("student_id", "seat")) == {
+        "s-0": "A5",
+        "s-1": "",
+        "s-2": "D4",
+    }
+
+
+def test_saving_seats_again_after_the_warning_replaces_a_co_teachers_move(as_alice, classroom, bob):
+    where = reverse("portal:settings", args=[classroom.pk])
+    table = seat_table(as_alice.get(where))
+    services.set_seats(classroom.pk, who=bob, seats={"s-0": "A5"})
+    warning = as_alice.post(where, table | {"seat:s-0": "H5"})
+
+    answer = as_alice.post(where, seat_table(warning))
+
+    assert (warning.status_code, answer.status_code) == (409, 302)
+    assert Enrollment.objects.get(student_id="s-0").seat == "H5"
+
+
+def test_making_the_same_move_as_a_co_teacher_is_not_refused(as_alice, classroom, bob):
+    where = reverse("portal:settings", args=[classroom.pk])
+    table = seat_table(as_alice.get(where))
+    services.set_seats(classroom.pk, who=bob, seats={"s-0": "A5"})
+
+    assert as_alice.post(where, table | {"seat:s-0": "A5"}).status_code == 302
+
+
 def test_pause_can_be_set_and_ended_on_the_settings_page(as_alice, classroom):
     where = reverse("portal:settings", args=[classroom.pk])
 

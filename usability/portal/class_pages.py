@@ -16,7 +16,7 @@ from django_htmx.http import push_url
 
 from gaia_site import spreadsheets
 from usability import selectors, services
-from usability.errors import Conflict, Invalid
+from usability.errors import Conflict, Invalid, SeatsChanged
 from usability.models import TeacherDashboardAlert
 from usability.portal import trend_charts, words
 from usability.portal.decorators import teacher_page
@@ -214,9 +214,14 @@ def _save_seats(request: HttpRequest, current: ClassSettings) -> HttpResponse:
     }
     # The whole table is posted. Save only the seats that were edited, because a co-teacher may have changed
     # the others since the page was loaded.
-    edited = {key: seat for key, seat in typed.items() if seat != request.POST.get(SEAT_BEFORE + key)}
+    known = {key: request.POST[SEAT_BEFORE + key] for key in typed if SEAT_BEFORE + key in request.POST}
+    edited = {key: seat for key, seat in typed.items() if seat != known.get(key)}
     try:
-        services.set_seats(current.classroom.pk, who=request.user, seats=edited)
+        services.set_seats(current.classroom.pk, who=request.user, seats=edited, known_seats=known)
+    except SeatsChanged as refusal:
+        # The new page is filled from the stored seats, so saving it again goes through.
+        seat_error = (next(iter(refusal.seats)), _changed_seats_text(refusal.seats, current))
+        return _render_settings(request, current, status=409, typed_seats=edited, seat_error=seat_error)
     except Invalid as refusal:
         error = refusal.errors[0]
         student_id = str(error.loc[-1])
@@ -228,6 +233,18 @@ def _save_seats(request: HttpRequest, current: ClassSettings) -> HttpResponse:
             seat_error=(student_id, _seat_error_text(student_id, error.msg, current)),
         )
     return redirect(_saved_url(current, "seats"))
+
+
+def _changed_seats_text(seats: dict[str, str], current: ClassSettings) -> str:
+    """Name every student whom somebody else has moved, because the next save overwrites all those moves."""
+    moves = ", ".join(
+        f"{pupil.name} ({seats[pupil.student_id] or _('no seat')})"
+        for pupil in current.pupils
+        if pupil.student_id in seats
+    )
+    return _(
+        "While you were editing, somebody else moved %(moves)s. To use your seats instead, press Save seats again."
+    ) % {"moves": moves}
 
 
 def _seat_error_text(student_id: str, message: str, current: ClassSettings) -> str:

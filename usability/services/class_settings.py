@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from usability.access import get_classroom
 from usability.detection.policy import ALERTS_LIMIT
-from usability.errors import Conflict, Invalid, NotFound
+from usability.errors import Conflict, Invalid, NotFound, SeatsChanged
 from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment
 from usability.policies import PRESETS, effective_profile, parts_of, with_preset
 from usability.push import hint_after_commit
@@ -189,19 +189,23 @@ def _parameters(
     return found
 
 
-def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[str, str]:
+def set_seats(
+    classroom_id: Any, *, who: Any, seats: Mapping[str, str], known_seats: Mapping[str, str] | None = None
+) -> dict[str, str]:
     """Assign `seats` (pseudonym to seat) and return the class's complete seating plan.
 
     An empty seat takes the student off the map, and students who are not named keep their seats. Raises
     `Invalid` for a seat that is malformed or assigned twice.
+
+    `known_seats` are the seats that the caller last saw. Raises `SeatsChanged` if a student in both mappings now
+    sits neither there nor in the wanted seat. That check comes first, so a caller who gets `Invalid` has missed no move.
     """
     classroom = get_classroom(who, classroom_id)
-    for student_id, place in seats.items():
-        if place and not re.match(SEAT_PATTERN, place):
-            raise Invalid(student_id, f"must be a column letter and a row number such as C2, not {place!r}")
     with transaction.atomic():
         seq = take_seq(classroom.pk)
         rows = {row.student_id: row for row in Enrollment.objects.current().filter(classroom=classroom)}
+        _check_unmoved(rows, wanted=seats, known=known_seats or {})
+        _check_seat_names(seats)
         if unknown := sorted(seats.keys() - rows.keys()):
             raise NotFound(f"{unknown[0]} is not in this class.")
         plan = {student_id: seats.get(student_id, row.seat) for student_id, row in rows.items()}
@@ -220,6 +224,24 @@ def free_seats(rows: Collection[Enrollment]) -> None:
     freed = Enrollment.objects.filter(pk__in=[row.pk for row in rows])
     freed.lock()
     freed.update(seat="")
+
+
+def _check_unmoved(
+    rows: Mapping[str, Enrollment], *, wanted: Mapping[str, str], known: Mapping[str, str]
+) -> None:
+    changed = {
+        student_id: rows[student_id].seat
+        for student_id in sorted(rows.keys() & wanted.keys() & known.keys())
+        if rows[student_id].seat not in (known[student_id], wanted[student_id])
+    }
+    if changed:
+        raise SeatsChanged(changed)
+
+
+def _check_seat_names(seats: Mapping[str, str]) -> None:
+    for student_id, place in seats.items():
+        if place and not re.match(SEAT_PATTERN, place):
+            raise Invalid(student_id, f"must be a column letter and a row number such as C2, not {place!r}")
 
 
 def _check_seats(plan: Mapping[str, str], *, moved: set[str]) -> None:
