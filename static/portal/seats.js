@@ -9,10 +9,18 @@ const places = [...editor.querySelectorAll("[data-place]")];
 const unseated = document.getElementById("unseated");
 const status = document.getElementById("seat-status");
 const columns = Number(editor.querySelector("[data-columns]").dataset.columns);
-const initialSeats = new Map(inputs.map((input) => [input, input.value]));
 let picked = null;
 
-const inputAt = (place) => inputs.find((input) => input.value.trim().toUpperCase() === place);
+const seatOf = (input) => input.value.trim().toUpperCase();
+// After a refused save, an input's default value is the refused seat. The hidden field has the stored one.
+const isMoved = (input) => seatOf(input) !== form.elements[input.name.replace("seat:", "was:")].value;
+const isOnMap = (input) => places.some((button) => button.dataset.place === seatOf(input)) && inputAt(seatOf(input)) === input;
+
+// Of two students with the same seat, the one who is stored there keeps it.
+function inputAt(place) {
+  const claims = inputs.filter((input) => seatOf(input) === place);
+  return claims.find((input) => !isMoved(input)) ?? claims[0];
+}
 
 function setStatus(words, values = {}) {
   status.textContent = words.replace(/\{(\w+)\}/g, (_, name) => values[name] ?? "");
@@ -32,8 +40,7 @@ function renderSeat(button, input, place) {
 
 function show() {
   for (const button of places) renderSeat(button, inputAt(button.dataset.place), button.dataset.place);
-  const known = new Set(places.map((button) => button.dataset.place));
-  unseated.replaceChildren(...inputs.filter((input) => !known.has(input.value.trim().toUpperCase())).map((input) => {
+  unseated.replaceChildren(...inputs.filter((input) => !isOnMap(input)).map((input) => {
     const item = document.createElement("li");
     const button = document.createElement("button");
     button.type = "button";
@@ -46,7 +53,7 @@ function show() {
     return item;
   }));
   document.getElementById("off-map").hidden = unseated.children.length === 0;
-  const changed = inputs.filter((input) => input.value !== initialSeats.get(input)).length;
+  const changed = inputs.filter(isMoved).length;
   const counter = document.getElementById("seat-changes");
   counter.textContent = changed ? `${counter.dataset.words} ${changed}` : "";
 }
@@ -59,7 +66,7 @@ function pick(input) {
 
 function movePickedTo(place) {
   const other = inputAt(place);
-  const from = picked.value;
+  const from = isOnMap(picked) ? picked.value : "";
   if (other && other !== picked) other.value = from;
   picked.value = place;
   const values = { name: picked.dataset.name, place, other: other?.dataset.name, other_place: from };

@@ -474,6 +474,28 @@ def test_escape_keeps_the_focus_on_a_student_who_is_not_on_the_map(teacher: Page
     expect(unseated).to_be_focused()
 
 
+@pytest.mark.parametrize(("theirs", "mine"), [("B1", "C1"), ("C1", "B1")])
+def test_student_refused_a_seat_that_a_co_teacher_filled_is_listed_as_not_on_the_map(
+    teacher: Page, demo: Demo, theirs: str, mine: str
+) -> None:
+    with demo.with_new_class() as own:
+        other, names = teacher.context.new_page(), {}
+        for page, place in ((other, theirs), (teacher, mine)):
+            page.goto(f"{own.live_path}settings/")
+            names[place] = page.locator(f"[data-place={place}]").inner_text()
+            page.locator(f"[data-place={place}]").click()
+            page.locator("[data-place]").last.click()
+        wanted = teacher.locator("[data-place]").last.get_attribute("data-place")
+        save(other, "Save seats", "seats")
+
+        with teacher.expect_navigation():
+            teacher.get_by_role("button", name="Save seats").click()
+
+        expect(teacher.locator(f"[data-place={wanted}]")).to_have_text(names[theirs])
+        expect(teacher.locator("#unseated button")).to_have_text(f"{names[mine]} ({wanted})")
+        expect(teacher.locator("#seat-changes")).to_have_text("Changes not saved: 1")
+
+
 # ---------------------------------------------------------------- the operator's pages
 
 
