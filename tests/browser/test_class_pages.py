@@ -496,6 +496,19 @@ def test_student_refused_a_seat_that_a_co_teacher_filled_is_listed_as_not_on_the
         expect(teacher.locator("#seat-changes")).to_have_text("Changes not saved: 1")
 
 
+def test_seat_editor_of_the_widest_room_fits_a_phone_with_seats_to_tap(teacher: Page, demo: Demo) -> None:
+    teacher.set_viewport_size({"width": 360, "height": 740})
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        teacher.get_by_text("Seats as a table").click()
+        teacher.locator("[data-seat]").first.fill("L1")
+
+        save(teacher, "Save seats", "seats")
+
+        assert teacher.locator("[data-place=L1]").bounding_box()["width"] >= 44
+        assert fits(teacher)
+
+
 # ---------------------------------------------------------------- the operator's pages
 
 

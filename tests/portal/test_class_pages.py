@@ -767,6 +767,22 @@ def test_making_the_same_move_as_a_co_teacher_is_not_refused(as_alice, classroom
     assert as_alice.post(where, table | {"seat:s-0": "A5"}).status_code == 302
 
 
+@pytest.mark.parametrize(
+    ("pupils", "seat", "last_place"),
+    [(3, "", "F4"), (32, "", "G7"), (32, "H4", "I5"), (3, "L12", "L12"), (150, "", "L12")],
+)
+def test_seat_editor_has_a_place_for_everybody_and_a_spare_row_and_column(
+    as_alice, classroom, pupils, seat, last_place
+):
+    for number in range(3, pupils):
+        pupil = Student.objects.create(student_id=f"s-{number}", school=classroom.school)
+        Enrollment.objects.create(student=pupil, classroom=classroom)
+    classroom.enrollments.update(seat="")
+    classroom.enrollments.filter(student_id="s-0").update(seat=seat)
+
+    assert page_of(as_alice, classroom, "settings").context["places"][-1] == last_place
+
+
 def test_pause_can_be_set_and_ended_on_the_settings_page(as_alice, classroom):
     where = reverse("portal:settings", args=[classroom.pk])
 

@@ -1,6 +1,7 @@
 """The views for a class other than its live page: trends, settings and the CSV export of signals."""
 
 import datetime as dt
+import math
 import re
 from itertools import starmap
 from typing import Any
@@ -21,7 +22,7 @@ from usability.models import TeacherDashboardAlert
 from usability.portal import trend_charts, words
 from usability.portal.decorators import teacher_page
 from usability.portal.forms import CUSTOM, OFFERED, BudgetForm, RulesForm, initial_data
-from usability.selectors.live import MAP_ROWS, map_size_of, seat_names
+from usability.selectors.live import MAP_COLUMNS, MAP_ROWS, map_size_of, seat_names
 from usability.selectors.settings import ClassSettings, quiet_in_words
 from usability.selectors.signals import all_reasons
 from usability.selectors.trends import EXPORTED_MAX, end_of
@@ -349,7 +350,12 @@ def _describe_preset(name: str) -> str:
 
 
 def _editor_grid(current: ClassSettings) -> tuple[int, list[str]]:
-    """Return the column count and all seats of the seat editor, with a free row behind the last one in use."""
+    """Return the column count and all seats of the seat editor.
+
+    There is a seat for every student, and a spare row and column, as far as the largest map allows.
+    """
     columns, rows = map_size_of(pupil.seat for pupil in current.pupils)
-    columns, rows = max(6, columns), min(MAP_ROWS, max(4, rows + 1))
+    columns = max(5, columns, math.ceil(math.sqrt(len(current.pupils))))
+    rows = max(3, rows, math.ceil(len(current.pupils) / columns))
+    columns, rows = min(len(MAP_COLUMNS), columns + 1), min(MAP_ROWS, rows + 1)
     return columns, seat_names(columns, rows)
