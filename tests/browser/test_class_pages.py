@@ -509,6 +509,63 @@ def test_seat_editor_of_the_widest_room_fits_a_phone_with_seats_to_tap(teacher: 
         assert fits(teacher)
 
 
+def test_discarding_the_rules_keeps_unsaved_seats(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    stored = entries(teacher)
+    teacher.get_by_label("at most at once").fill("17")
+    teacher.locator("[data-place=B1]").press("Delete")
+    entered = entries(teacher)
+
+    with teacher.expect_navigation():
+        teacher.get_by_role("link", name="Discard").click()
+
+    assert entries(teacher) == {"rules": stored["rules"], "seats": entered["seats"]}
+
+
+def prompts(page: Page) -> list[str]:
+    """Accept the browser's dialogs from now on, and collect their types."""
+    shown: list[str] = []
+    page.on("dialog", lambda dialog: (shown.append(dialog.type), dialog.accept()))
+    return shown
+
+
+@pytest.mark.parametrize(
+    ("key", "control", "expected"),
+    [
+        ("Delete", ".crumbs a", ["beforeunload"]),
+        ("Escape", ".crumbs a", []),
+        ("Delete", "text=Discard", []),
+        ("Delete", "text=Save seats", []),
+        ("Delete", "#pause-form button", []),
+    ],
+)
+def test_browser_asks_before_leaving_the_settings_only_if_entries_would_be_lost(
+    teacher: Page, demo: Demo, key: str, control: str, expected: list[str]
+) -> None:
+    shown = prompts(teacher)
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        teacher.locator("[data-place=B1]").press(key)
+
+        with teacher.expect_navigation():
+            teacher.locator(control).first.click()
+
+        assert shown == expected
+
+
+def test_settings_with_unsaved_entries_leave_without_asking_once_signed_out(
+    teacher: Page, demo: Demo
+) -> None:
+    shown = prompts(teacher)
+    teacher.goto(f"{demo.live_path}settings/")
+    teacher.context.clear_cookies()
+
+    teacher.get_by_label("at most at once").press("1")
+
+    teacher.wait_for_url("**/sign-in/**")
+    assert shown == []
+
+
 # ---------------------------------------------------------------- the operator's pages
 
 
