@@ -1469,6 +1469,36 @@ def test_seat_names_and_durations_are_not_clipped_on_a_phone(teacher: Page, demo
     )
 
 
+def reseat(demo: Demo, *, old: str, new: str) -> None:
+    with psycopg.connect(demo.database_url) as connection:
+        connection.execute(
+            "UPDATE usability_enrollment SET seat = %s WHERE classroom_id = %s AND seat = %s",
+            [new, demo.classroom_id, old],
+        )
+
+
+@pytest.mark.parametrize("far_seat", ["H1", "F9"])
+def test_card_loses_its_seat_locator_when_the_room_outgrows_it(
+    teacher: Page, demo: Demo, far_seat: str
+) -> None:
+    with psycopg.connect(
+        demo.database_url
+    ) as connection:  # Another test adds a row to the class that is copied.
+        connection.execute(
+            "UPDATE usability_enrollment SET seat = '' WHERE classroom_id = %s AND seat !~ '^[A-F][1-5]$'",
+            [demo.classroom_id],
+        )
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[9]))
+    expect(card.locator(".locator")).to_be_visible()
+
+    reseat(demo, old="B1", new=far_seat)
+    page.reload()
+
+    expect(card).to_contain_text("Seat")
+    expect(card.locator(".locator")).to_be_hidden()
+
+
 def test_projector_mode_hides_names_and_survives_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = name_of(page, demo, demo.student_ids[0])

@@ -1,7 +1,7 @@
 """Template tags shared by the portal's pages and the fragments pushed to them."""
 
 import re
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from datetime import datetime, timedelta
 from functools import lru_cache
 
@@ -18,7 +18,7 @@ from gaia_site.icons import icon
 from usability.portal import charts, words
 from usability.portal.card_markup import render_card
 from usability.portal.cards import Card
-from usability.selectors.shapes import Effect, Pause, Strip
+from usability.selectors.shapes import Effect, Pause, Seat, Strip
 
 register = template.Library()
 register.simple_tag(icon)
@@ -135,6 +135,12 @@ def seat_corner(place: str) -> tuple[int, int] | None:
     if not place or column < 0 or row not in {"1", "2", "3", "4", "5"}:
         return None
     return 5 * column - 1, 5 * int(row) - 6
+
+
+@register.filter
+def fits_locator(seats: Iterable[Seat]) -> bool:
+    """Return whether the locator has a dot for every seat of a room."""
+    return all(seat_corner(seat.place) for seat in seats)
 
 
 # The before and after figures as a phrase, by measure. Higher is better for each.
