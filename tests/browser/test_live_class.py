@@ -1499,6 +1499,27 @@ def test_card_loses_its_seat_locator_when_the_room_outgrows_it(
     expect(card.locator(".locator")).to_be_hidden()
 
 
+BROKEN_WORDS = """(names) => names.flatMap(({ firstChild: text }) => [...text.data.matchAll(/\\p{L}+/gu)].filter((word) => {
+  const range = new Range();
+  range.setStart(text, word.index);
+  range.setEnd(text, word.index + word[0].length);
+  return new Set([...range.getClientRects()].map((line) => line.top)).size > 1;
+}).map(String))"""
+
+
+@pytest.mark.parametrize("width", [390, 1180])
+def test_seat_map_of_eight_columns_breaks_no_name_within_a_word(
+    teacher: Page, demo: Demo, width: int
+) -> None:
+    teacher.set_viewport_size({"width": width, "height": 820})
+    reseat(demo, old="B1", new="H1")
+
+    names = opened(teacher, demo).locator("#map .seat > span:first-child")
+
+    assert names.count() == len(demo.student_ids)
+    assert names.evaluate_all(BROKEN_WORDS) == []
+
+
 def test_projector_mode_hides_names_and_survives_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = name_of(page, demo, demo.student_ids[0])
