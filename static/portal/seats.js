@@ -8,6 +8,7 @@ const inputs = [...form.querySelectorAll("[data-seat]")];
 const places = [...editor.querySelectorAll("[data-place]")];
 const unseated = document.getElementById("unseated");
 const status = document.getElementById("seat-status");
+const unseatButton = document.getElementById("unseat");
 const columns = Number(editor.querySelector("[data-columns]").dataset.columns);
 let picked = null;
 
@@ -53,6 +54,7 @@ function show() {
     return item;
   }));
   document.getElementById("off-map").hidden = unseated.children.length === 0;
+  unseatButton.disabled = !picked?.value;
   const changed = inputs.filter(isMoved).length;
   const counter = document.getElementById("seat-changes");
   counter.textContent = changed ? `${counter.dataset.words} ${changed}` : "";
@@ -70,8 +72,16 @@ function movePickedTo(place) {
   if (other && other !== picked) other.value = from;
   picked.value = place;
   const values = { name: picked.dataset.name, place, other: other?.dataset.name, other_place: from };
-  setStatus(other && other !== picked && from ? form.dataset.swapped : form.dataset.moved, values);
+  const displaced = from ? form.dataset.swapped : form.dataset.replaced;
+  setStatus(other && other !== picked ? displaced : form.dataset.moved, values);
   picked = null;
+  show();
+}
+
+function unseat(input) {
+  input.value = "";
+  picked = null;
+  setStatus(form.dataset.off, { name: input.dataset.name });
   show();
 }
 
@@ -98,7 +108,7 @@ function cancelPick() {
 // `show` replaces the buttons of the students who are not on the map, which takes their focus away.
 function refocus(button) {
   const key = button.dataset.place ?? button.dataset.pupil;
-  const sameButton = [...editor.querySelectorAll("button")].find((one) => (one.dataset.place ?? one.dataset.pupil) === key);
+  const sameButton = [...editor.querySelectorAll("button:enabled")].find((one) => (one.dataset.place ?? one.dataset.pupil) === key);
   (sameButton ?? places.find((one) => one.tabIndex === 0)).focus();
 }
 
@@ -109,11 +119,7 @@ function onKeyDown(event) {
     cancelPick();
     refocus(event.target);
   } else if ((event.key === "Delete" || event.key === "Backspace") && index >= 0 && inputAt(places[index].dataset.place)) {
-    const input = inputAt(places[index].dataset.place);
-    input.value = "";
-    picked = null;
-    setStatus(form.dataset.off, { name: input.dataset.name });
-    show();
+    unseat(inputAt(places[index].dataset.place));
   } else if (event.key in steps && index >= 0) {
     const next = places[index + steps[event.key]];
     if (!next) return;
@@ -129,7 +135,8 @@ function onKeyDown(event) {
 editor.addEventListener("click", (event) => {
   const button = event.target.closest("button");
   if (!button) return;
-  press(button);
+  if (button === unseatButton) unseat(picked);
+  else press(button);
   refocus(button);
 });
 editor.addEventListener("keydown", onKeyDown);

@@ -566,6 +566,35 @@ def test_settings_with_unsaved_entries_leave_without_asking_once_signed_out(
     assert shown == []
 
 
+def test_picked_student_is_named_on_screen_and_can_be_taken_off_the_map(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    seat, take_off = (
+        teacher.locator("[data-place=B1]"),
+        teacher.get_by_role("button", name="Take off the map"),
+    )
+    name = seat.inner_text()
+    expect(take_off).to_be_disabled()
+
+    seat.click()
+    assert teacher.locator("#seat-status").bounding_box()["width"] > 100
+    take_off.click()
+
+    expect(teacher.locator("#unseated button")).to_have_text(name)
+    expect(teacher.locator("[data-place]:focus")).to_have_count(1)
+
+
+def test_seating_a_student_on_a_taken_seat_says_who_is_now_off_the_map(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    left, taken = teacher.locator("[data-place=B1]"), teacher.locator("[data-place=C1]")
+    name, other = left.get_attribute("title"), taken.get_attribute("title")
+    left.press("Delete")
+
+    teacher.locator("#unseated button").click()
+    taken.click()
+
+    expect(teacher.locator("#seat-status")).to_have_text(f"{name} sits at C1. {other} is off the map.")
+
+
 # ---------------------------------------------------------------- the operator's pages
 
 
