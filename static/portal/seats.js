@@ -168,3 +168,5 @@ for (const input of inputs) input.addEventListener("input", show);
 places.forEach((button, index) => { button.tabIndex = index ? -1 : 0; });
 editor.hidden = false;
 show();
+// `autofocus` may have scrolled while the map was still hidden, and so not far enough.
+document.getElementById("seats-saved")?.scrollIntoView();

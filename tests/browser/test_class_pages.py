@@ -595,6 +595,17 @@ def test_seating_a_student_on_a_taken_seat_says_who_is_now_off_the_map(teacher: 
     expect(teacher.locator("#seat-status")).to_have_text(f"{name} sits at C1. {other} is off the map.")
 
 
+def test_saving_seats_returns_to_the_map_with_the_confirmation(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    teacher.get_by_label("at most at once").fill("17")
+
+    save(teacher, "Save seats", "seats")
+
+    expect(teacher.get_by_text("Saved at")).to_be_in_viewport()
+    expect(teacher.locator("[data-unsaved=rules-form]")).to_be_in_viewport()
+    expect(teacher.locator("[data-place=A5]")).to_be_in_viewport()
+
+
 # ---------------------------------------------------------------- the operator's pages
 
 
