@@ -606,6 +606,22 @@ def test_saving_seats_returns_to_the_map_with_the_confirmation(teacher: Page, de
     expect(teacher.locator("[data-place=A5]")).to_be_in_viewport()
 
 
+@pytest.mark.parametrize("path", ["", "settings/"])
+@pytest.mark.parametrize(("has_touch", "opacity"), [(True, "0"), (False, "1")])
+def test_keyboard_hints_show_on_a_touch_screen_only_once_a_key_is_used(
+    chromium: Browser, demo: Demo, path: str, has_touch: bool, opacity: str
+) -> None:
+    with chromium.new_context(base_url=demo.url, has_touch=has_touch) as context:
+        page = signed_in(context, demo, "teacher")
+        page.goto(demo.live_path + path)
+        hint = page.locator(".by-keyboard").first
+        expect(hint).to_have_css("opacity", opacity)
+
+        page.keyboard.press("Tab")
+
+        expect(hint).to_have_css("opacity", "1")
+
+
 # ---------------------------------------------------------------- the operator's pages
 
 
