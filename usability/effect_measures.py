@@ -27,6 +27,8 @@ STROKES_MIN = 10
 # In a larger class, a sample of this size decides when a lesson was running. Otherwise the cost would grow
 # with the square of the class size.
 CLASSMATES_MAX = 40
+# Classmates who were active in fewer bins than this say nothing about when a lesson was running.
+LESSON_BINS_MIN = 5
 
 RIGHT_ANSWERS = "right_answers"
 WORKING = "working"
@@ -85,20 +87,36 @@ class MeasureSeries:
     def around(self, after_s: int = 0) -> BeforeAfter:
         """Return the measure before and after the time `after_s` (a multiple of `BIN_S`) into the stretch."""
         middle, length = after_s // BIN_S, WINDOW.seconds // BIN_S
-        return BeforeAfter(self._of(range(middle - length, middle)), self._of(range(middle, middle + length)))
+        before, after = range(middle - length, middle), range(middle, middle + length)
+        if self.measure == WORKING:
+            return self._time_worked(before, after)
+        return BeforeAfter(self._total(before), self._total(after))
 
-    def _of(self, bins: range) -> Share:
-        sent = {place: self.counts[place] for place in bins if place in self.counts}
-        # Silence is an outcome only during a lesson. At any other time, the student may have gone home.
-        if self.measure != WORKING or not (sent or self.lesson):
-            rights = [one.right for one in sent.values()]
-            # A bin of steady typing is worth several trials.
-            design_effect = dispersion(rights) if self.measure == UNCORRECTED else 1.0
-            return Share(sum(rights), sum(one.n for one in sent.values()), design_effect)
-        # Time before a lesson or after the bell does not count. If too few were present for a lesson, any classmate
-        # shows when that was. For a student who worked alone, all bins count.
-        counted = set(bins).intersection(self.lesson or self.in_company or bins)
-        return Share(sum(place in counted for place, one in sent.items() if one.right), len(counted))
+    def _total(self, bins: range) -> Share:
+        sent = [self.counts[place] for place in bins if place in self.counts]
+        rights = [one.right for one in sent]
+        # A bin of steady typing is worth several trials.
+        design_effect = dispersion(rights) if self.measure == UNCORRECTED else 1.0
+        return Share(sum(rights), sum(one.n for one in sent), design_effect)
+
+    def _time_worked(self, before: range, after: range) -> BeforeAfter:
+        """Return the shares of bins with work, leaving out the time before a lesson and after the bell.
+
+        If too few were present for a lesson, any classmates show when that was. If the student worked alone, all
+        bins count. Silence is an outcome only in a lesson, because otherwise the student may have gone home.
+        """
+        bins = {*before, *after}
+        lesson, in_company = self.lesson & bins, self.in_company & bins
+        is_lesson = len(lesson) >= LESSON_BINS_MIN
+        counted = lesson if is_lesson else in_company if len(in_company) >= LESSON_BINS_MIN else bins
+        worked = {place for place in counted if place in self.counts and self.counts[place].right}
+
+        def share_of(side: range) -> Share:
+            if not is_lesson and self.counts.keys().isdisjoint(side):
+                return Share(0, 0)
+            return Share(len(worked.intersection(side)), len(counted.intersection(side)))
+
+        return BeforeAfter(share_of(before), share_of(after))
 
 
 _STRETCHES = """

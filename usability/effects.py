@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from django.db.models import Case, Exists, OuterRef, Q, When
 
 from gaia_site.database.plans import without_prepared_statements
-from usability.effect_measures import WINDOW, BeforeAfter, Stretch, measure_of, measured
+from usability.effect_measures import WINDOW, WORKING, BeforeAfter, Stretch, measure_of, measured
 from usability.kinds import AlertState, AlertVerb
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
 from usability.proportions import Gap, Share, averaged, gap, gap_of_gaps, mean_gap
@@ -57,9 +57,17 @@ class MatchCriteria(NamedTuple):
     severities: tuple[str, ...]
 
     def moments(self) -> Q:
-        """Return the filter that selects the matching `UnhelpedMoment` rows that have data on both sides."""
+        """Return the filter that selects the matching `UnhelpedMoment` rows with data on both sides. See `is_comparable`."""
         alike = Q(family=self.family, after_s=self.after_s, severity__in=self.severities)
-        return alike & Q(before_n__gt=0, after_n__gt=0)
+        return alike & Q(before_n__gt=0, after_n__gt=0) & ~Q(measure=WORKING, after_good=0)
+
+
+def is_comparable(measure: str, visit: BeforeAfter) -> bool:
+    """Return whether a visit can be compared with no help: for working time, only if the student worked again.
+
+    Controls have the same rule. A student who has left the room cannot be visited, and so is always among those.
+    """
+    return measure != WORKING or visit.after.right > 0
 
 
 def began_at(intervention: Intervention) -> dt.datetime:
@@ -209,7 +217,7 @@ def _effect_json(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]
 
 def _compare_with_controls(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, Any] | None, str]:
     alert, criteria = intervention.alert, match_criteria_of(intervention)
-    if criteria is None:
+    if criteria is None or not is_comparable(measure_of(alert.alert_type), own):
         return None, INSUFFICIENT
     moments = UnhelpedMoment.objects.filter(criteria.moments(), at__gte=intervention.at - COMPARED_BACK)
     # Use the classroom's own controls if it has enough, or else the school's. Either way they are pooled, so

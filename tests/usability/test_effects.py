@@ -181,6 +181,44 @@ def test_any_classmate_shows_the_bell_if_too_few_are_present_for_a_lesson(room, 
     assert around(Stretch(("p0",), APP, noon, "working", room.pk)).after == after
 
 
+@pytest.mark.parametrize(
+    ("classmates", "begins", "minutes"), [(("p1",), -2, 1), (("p1", "p2"), -2, 1), (("p1", "p2"), 15, 3)]
+)
+def test_brief_or_later_work_of_classmates_does_not_change_the_measure_of_a_student_alone(
+    room, noon, classmates, begins, minutes
+):
+    at_work(room, ("p0",), noon - 10 * MINUTE, 3)
+    at_work(room, ("p0",), noon, 10)
+    at_work(room, classmates, noon + begins * MINUTE, minutes)
+
+    found = around(Stretch(("p0",), APP, noon, "working", room.pk, length_s=600))
+
+    assert (found.before, found.after) == (Share(6, 20), Share(20, 20))
+
+
+def test_students_who_left_the_room_do_not_make_help_look_better_than_none(room, alice, noon):
+    helped, unhelped, gone = ([f"{name}-{n}" for n in range(6)] for name in ("helped", "unhelped", "gone"))
+    everybody = [*helped, *unhelped, *gone]
+    Student.objects.ensure(dict.fromkeys(everybody, APP))
+    Enrollment.objects.bulk_create(Enrollment(classroom=room, student_id=pupil) for pupil in everybody)
+    at_work(room, [f"p{n}" for n in range(6)], noon - 10 * MINUTE, 20, every_s=30)
+    at_work(room, everybody, noon - 10 * MINUTE, 7, every_s=30)
+    at_work(room, [*helped[1:], *unhelped], noon + MINUTE, 9, every_s=30)
+    for pupil in everybody:
+        event = episode(room, pupil, noon, minutes=1, event_type="pause")
+        if pupil in helped:
+            services.record_intervention(alert_of(event).pk, who=alice, kind="explained", now=noon)
+
+    effects.measure_due(now=noon + 40 * MINUTE)
+
+    in_vain, *others = (one.effect for one in Intervention.objects.order_by("alert__student"))
+    assert (in_vain["verdict"], in_vain["compared"]) == ("worse", "insufficient_data")
+    assert {(one["compared"], one["unhelped"]["episodes"]) for one in others} == {("like_without_help", 6)}
+    trends = selectors.trends(room.pk, who=alice, since=noon - 60 * MINUTE, until=noon + 60 * MINUTE)
+    (kind,) = trends.help_kinds
+    assert (kind.times, kind.effect.unhelped_episodes, kind.effect.compared) == (6, 5, "like_without_help")
+
+
 def test_lesson_time_is_not_shown_by_the_students_own_work(room, noon):
     at_work(room, ("p0", "p1"), noon, 1)
 

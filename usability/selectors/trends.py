@@ -19,6 +19,7 @@ from usability.effects import (
     average_of,
     comparison_of_visits,
     counts_of,
+    is_comparable,
     match_controls,
     match_criteria_of,
     verdict_of_visits,
@@ -346,7 +347,7 @@ def _effects_by_kind(
     ):
         if len(found) < GROUP_MIN:
             continue
-        pairs = match_controls(found, moments)
+        pairs = match_controls([row for row in found if is_comparable(measure, _counts(row))], moments)
         if len(pairs) < GROUP_MIN:
             pairs = []
         kinds.append(HelpKind(kind, len(found), _pooled_effect(found, measure, pairs)))
