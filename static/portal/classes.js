@@ -38,13 +38,16 @@ function apply(fresh) {
 // Replace everything after the card's link. A new link would lose a tap in progress, and a screen reader would read
 // it out again when it got the focus back.
 function updateCard(card, fresh) {
-  let [stays, its] = [card, fresh].map((one) => one.querySelector("h2 a"));
-  if (stays.textContent !== its.textContent) stays.textContent = its.textContent;
-  for (; stays !== card; [stays, its] = [stays.parentElement, its.parentElement]) {
-    while (stays.nextSibling) stays.nextSibling.remove();
-    while (its.nextSibling) stays.parentElement.append(its.nextSibling);
-    if (its.parentElement.className) stays.parentElement.className = its.parentElement.className;
-  }
+  const name = fresh.querySelector("h2 a").textContent;
+  const link = card.querySelector("h2 a");
+  if (link.textContent !== name) link.textContent = name;
+  card.querySelector("article").className = fresh.querySelector("article").className;
+  for (const selector of ["h2", ".cluster"]) replaceAfter(card.querySelector(selector), fresh.querySelector(selector));
+}
+
+function replaceAfter(element, freshElement) {
+  while (element.nextSibling) element.nextSibling.remove();
+  while (freshElement.nextSibling) element.parentElement.append(freshElement.nextSibling);
 }
 
 setInterval(refresh, POLL_MS);

@@ -141,7 +141,7 @@ class StudentWhy:
 
 
 @dataclass(frozen=True, slots=True)
-class _Stretch:
+class _Phase:
     """A part of the replayed time in which no profile changed. It lasts until the next one begins."""
 
     since_ms: int
@@ -200,14 +200,14 @@ def _explain_in_class(
     policy = _policy_at(room, student_id, at, is_present=is_present)
     history = ProfileHistory.of_classroom(room.pk, since=at - LOOK_BACK)
     changes = history.changes(at - LOOK_BACK, at)
-    stretches = [
-        _Stretch(to_ms(moment), with_profiles(policy, room.pk, history.active_at(moment)))
+    phases = [
+        _Phase(to_ms(moment), with_profiles(policy, room.pk, history.active_at(moment)))
         for moment in (at - LOOK_BACK, *changes[-CHANGES_LIMIT:])
     ]
-    policy, late = stretches[-1].policy, max(one.policy.late for one in stretches)
+    policy, late = phases[-1].policy, max(one.policy.late for one in phases)
     observations, is_cut = _observations(room.pk, late, at)
     alerts = _alerts_at(room.pk, student_id, who, at)
-    state = _replay(room, observations, stretches, to_ms(at))
+    state = _replay(room, observations, phases, to_ms(at))
     found = explain(
         state,
         student_id,
@@ -231,7 +231,7 @@ def _explain_in_class(
         *(() if is_present else ("pauses",)),
         *(("profile",) if len(changes) > CHANGES_LIMIT or history.is_inferred(at - LOOK_BACK, at) else ()),
         *_rows_not_replayed(room.pk, student_id, app_name, at, late),
-        *_rows_skipped(room, own, stretches),
+        *_rows_skipped(room, own, phases),
         *(("earlier_rows",) if is_cut else ()),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
@@ -289,10 +289,10 @@ def _snooze_end(step: AlertStep) -> datetime | None:
     return datetime.fromisoformat(snoozed_until) if snoozed_until else None
 
 
-def _profile_for(observation: Observation, stretches: list[_Stretch]) -> Profile:
+def _profile_for(observation: Observation, phases: list[_Phase]) -> Profile:
     """Return the profile that applied to an observation when it arrived."""
-    later = bisect_right(stretches, observation.received_ms, lo=1, key=attrgetter("since_ms"))
-    policy = stretches[later - 1].policy
+    later = bisect_right(phases, observation.received_ms, lo=1, key=attrgetter("since_ms"))
+    policy = phases[later - 1].policy
     return policy.app_profiles.get(observation.app_name, policy.profile)
 
 
@@ -358,31 +358,31 @@ def _rows_not_replayed(
     return [kind for kind, count in counts.items() if count]
 
 
-def _rows_skipped(room: Classroom, own: list[Observation], stretches: list[_Stretch]) -> Iterator[str]:
+def _rows_skipped(room: Classroom, own: list[Observation], phases: list[_Phase]) -> Iterator[str]:
     """Yield the kinds of a student's observations that the fold skipped.
 
     "ignored_rows" were too late for their own app's profile. "unordered_rows" are outcomes that a later one had
     overtaken. Counts of keys and clicks are not among them: an answer often overtakes a few, which hides no signal.
     """
-    in_time = [one for one in own if not is_too_late(one, _profile_for(one, stretches))]
+    in_time = [one for one in own if not is_too_late(one, _profile_for(one, phases))]
     if len(in_time) < len(own):
         yield "ignored_rows"
     outcomes = [one for one in in_time if one.metric_type in OUTCOMES]
     may_be_overtaken = any(later.at_ms < earlier.at_ms for earlier, later in pairwise(outcomes))
     # The fold counts what it skips only for the whole class, so the student's outcomes are replayed alone.
-    if may_be_overtaken and _replay(room, outcomes, stretches, outcomes[-1].received_ms).late:
+    if may_be_overtaken and _replay(room, outcomes, phases, outcomes[-1].received_ms).late:
         yield "unordered_rows"
 
 
 def _replay(
-    room: Classroom, observations: list[Observation], stretches: list[_Stretch], at_ms: int
+    room: Classroom, observations: list[Observation], phases: list[_Phase], at_ms: int
 ) -> ClassroomState:
     """Replay the observations and return the class's state at `at_ms`."""
     began_s = time.monotonic()
     # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
-    roster = stretches[-1].policy.roster | {one.student_id for one in observations}
+    roster = phases[-1].policy.roster | {one.student_id for one in observations}
     state = fold.start(str(room.pk))
-    for piece, now_ms, policy in _steps(observations, stretches, at_ms):
+    for piece, now_ms, policy in _steps(observations, phases, at_ms):
         if time.monotonic() - began_s > FOLD_LIMIT_S:
             raise UsabilityError(
                 "overloaded", "The class's metrics could not be replayed in time; try again."
@@ -400,20 +400,20 @@ def _replay(
 
 
 def _steps(
-    observations: list[Observation], stretches: list[_Stretch], at_ms: int
+    observations: list[Observation], phases: list[_Phase], at_ms: int
 ) -> Iterator[tuple[Sequence[Observation], int, RoomPolicy]]:
     """Yield the observations, the time and the policy of each step of a replay up to `at_ms`.
 
-    A stretch is sliced only so that the time limit can be checked in between. That does not affect the result.
+    A phase is sliced only so that the time limit can be checked in between. That does not affect the result.
     """
-    begun = [one for one in stretches if one.since_ms <= at_ms]
+    begun = [one for one in phases if one.since_ms <= at_ms]
     ends_ms = [*(one.since_ms - 1 for one in begun[1:]), at_ms]
     done = 0
-    for stretch, end_ms in zip(begun, ends_ms, strict=True):
+    for phase, end_ms in zip(begun, ends_ms, strict=True):
         end = bisect_right(observations, end_ms, key=attrgetter("received_ms"))
         for piece in batched(observations[done:end], SLICE_ROWS, strict=False):
-            yield piece, piece[-1].received_ms, stretch.policy
-        yield (), end_ms, stretch.policy
+            yield piece, piece[-1].received_ms, phase.policy
+        yield (), end_ms, phase.policy
         done = end
 
 
