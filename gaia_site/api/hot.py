@@ -7,6 +7,7 @@ spool a large body to disk before authenticating the sender.
 """
 
 import asyncio
+import datetime as dt
 import functools
 import hashlib
 import re
@@ -19,7 +20,7 @@ from urllib.parse import parse_qsl
 import msgspec
 from django.conf import settings
 from django.db import Error as DatabaseError
-from django.http import HttpResponse
+from django.http import HttpRequest, HttpResponse
 from django.http.request import split_domain_port, validate_host
 from django.template.loader import render_to_string
 from django.urls.converters import UUIDConverter
@@ -206,6 +207,7 @@ class Hot:
                 await self._serve(route, values, scope, headers, body, receive, send)
             else:
                 check_declared_size(headers.get("content-length"))
+                scope["began_s"] = time.time()  # type: ignore[index]
                 await self._django(scope, _bounded(receive), django_send)
         except ClientGone:
             return
@@ -297,6 +299,12 @@ class Hot:
             if route.grants(request.body)
             else work
         )
+
+
+def began_at(request: HttpRequest) -> dt.datetime:
+    """Return when a request for Django was taken up, before it waited for its turn and its body."""
+    began_s = getattr(request, "scope", {}).get("began_s") or time.time()
+    return dt.datetime.fromtimestamp(began_s, tz=dt.UTC)
 
 
 def headers_of(scope: Scope) -> dict[str, str]:

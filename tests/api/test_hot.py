@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import io
 import json
 import socket
 import sys
@@ -18,6 +19,7 @@ import urllib3
 import websockets.sync.client
 from asgiref.testing import ApplicationCommunicator
 from axes.models import AccessAttempt
+from django.core.handlers.asgi import ASGIRequest
 from django.db import connection, transaction
 from urllib3.exceptions import ReadTimeoutError
 
@@ -595,6 +597,33 @@ async def test_body_that_trickles_in_too_slowly_is_408(monkeypatch):
         await asyncio.wait_for(all_of(hot._bounded(drop)), 5)
 
     assert refused.value.status == 408
+
+
+@pytest.mark.parametrize("path", ["/fast", "/django"])
+async def test_request_is_dated_before_its_body_arrives(path, monkeypatch):
+    monkeypatch.setattr(hot, "principal_of_async", AsyncMock(return_value=app_key()))
+    moments = {}
+
+    async def receive():
+        moments["body"] = time.time()
+        await asyncio.sleep(0.01)
+        return {"type": "http.request", "body": b"{}"}
+
+    async def handler(request):
+        moments["began"] = request.began_s
+        return hot.HotResponse(204)
+
+    async def django(scope, receive, send):
+        await receive()
+        moments["began"] = hot.began_at(ASGIRequest(scope, io.BytesIO())).timestamp()
+
+    site = hot.Hot(django, (hot.Route("POST", "/fast", handler, ("metrics:write",)),), asyncio.Event())
+    headers = [(b"host", b"localhost"), (b"authorization", b"Bearer secret")]
+    await site(
+        {"method": "POST", "path": path, "query_string": b"", "headers": headers}, receive, AsyncMock()
+    )
+
+    assert moments["began"] < moments["body"] + 0.005
 
 
 async def test_oversized_body_is_refused_before_it_has_fully_arrived():

@@ -378,34 +378,35 @@ async def test_full_buffer_answers_503_and_loses_no_acknowledged_batch(
     assert await count() == 1 + 3 * accepted
 
 
-async def test_bodies_that_wait_for_the_database_are_bounded_but_a_help_request_finds_room(
+async def test_bodies_that_wait_for_the_database_are_bounded_but_others_and_a_help_request_find_room(
     stored: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """These batches wait for their student's row, and so never reach the write buffer."""
     large = [metric()] * 100
-    monkeypatch.setattr("usability.ingest.endpoint.TAKEN_LIMIT_BYTES", 3 * len(request(large).body))
-    ingest = Ingest(_conninfo(), None)
+    monkeypatch.setattr("usability.ingest.endpoint.TAKEN_LIMIT_BYTES", 4 * len(request(large).body))
+    ingest, key = Ingest(_conninfo(), None), app_key()
     with psycopg.connect(_conninfo()) as holder:
         holder.execute(f"LOCK TABLE {Enrollment._meta.db_table} IN ACCESS EXCLUSIVE MODE")
-        tasks = [asyncio.create_task(send_batch(ingest, large)) for _ in range(5)]
+        senders = [*[key] * 5, app_key(), app_key()]
+        tasks = [asyncio.create_task(send_batch(ingest, large, principal=one)) for one in senders]
         asking = asyncio.create_task(send_batch(ingest, metric(metric_type="help_request", metric_value=1)))
-        await until(lambda: sum(task.done() for task in tasks) == 2)
+        await until(lambda: sum(task.done() for task in tasks) == 3)
     answers = await asyncio.gather(*tasks, asking, return_exceptions=True)
     again = await send_batch(ingest, large)
     await ingest.close()
 
-    assert [one.status for one in (*answers, again)] == [202, 202, 202, 503, 503, 202, 202]
-    assert await count() == 4 * 100 + 1
+    assert [one.status for one in (*answers, again)] == [202, 202, 202, 503, 503, 202, 503, 202, 202]
+    assert await count() == 5 * 100 + 1
 
 
 async def test_backlogs_of_browsers_that_wait_for_their_turn_are_bounded(
     stored: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backlog = [metric()] * 100
-    monkeypatch.setattr("usability.ingest.endpoint.BACKLOGS_LIMIT_BYTES", 2 * len(request(backlog).body))
-    ingest = Ingest(_conninfo(), None)
+    monkeypatch.setattr("usability.ingest.endpoint.BACKLOGS_LIMIT_BYTES", 3 * len(request(backlog).body))
+    ingest, key = Ingest(_conninfo(), None), app_key()
 
-    sending = (send_batch(ingest, backlog, origin="https://app.example") for _ in range(5))
+    sending = (send_batch(ingest, backlog, principal=key, origin="https://app.example") for _ in range(5))
     answers = await asyncio.gather(*sending, return_exceptions=True)
     await ingest.close()
 

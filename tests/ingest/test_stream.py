@@ -256,7 +256,7 @@ async def test_tls_certificates_are_loaded_once_across_reconnects(monkeypatch: p
     for _ in range(2):
         streamer._waiting[0] = []
         await streamer._publish_until_idle()
-        await streamer._subscribing
+    await streamer.close()
 
     assert len(read) == 1
 
@@ -280,6 +280,24 @@ async def test_publisher_stays_subscribed_while_idle_and_again_after_redis_resta
 
     await streamer.close()
     await until(lambda: publishers() == 0)
+
+
+async def test_publisher_that_is_never_idle_renews_a_lost_subscription(
+    own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "IDLE_CLOSE_S", 3600)
+    monkeypatch.setattr(stream, "SUBSCRIBE_EVERY_S", 0.1)
+    streamer = stream.Streamer(own_redis.url)
+    row = (bytes(16), None, "busy", "maths", "keypress", 1.0, 0)
+
+    def is_subscribed_after_a_batch() -> bool:
+        streamer.hand_over([Encoded([], range(0), {3: stream.packed([row])}, [])])
+        return own_redis.client.pubsub_numsub(stream.PUBLISHERS)[0][1] == 1
+
+    await until(is_subscribed_after_a_batch)
+    assert own_redis.client.client_kill_filter(_type="pubsub") == 1
+    await until(is_subscribed_after_a_batch)
+    await streamer.close()
 
 
 async def test_rows_stored_while_the_connection_closes_are_still_published(

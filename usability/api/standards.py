@@ -1,6 +1,5 @@
 """Endpoints that accept two standard formats as sources of metrics: xAPI statements and Caliper events."""
 
-import datetime as dt
 from typing import Any, ClassVar
 
 from django.conf import settings
@@ -13,6 +12,7 @@ from rest_framework.parsers import BaseParser
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from gaia_site.api.hot import began_at
 from gaia_site.api.schema import answer_header, describes
 from gaia_site.problems import FieldError, Problem, invalid, validation
 from usability.api.endpoint import UsabilityEndpoint
@@ -157,7 +157,7 @@ class CaliperEvents(StandardEndpoint):
             recorded = record_envelope(
                 request.data,
                 app_name=self.caller.app_name,
-                received_at=dt.datetime.now(tz=dt.UTC),
+                received_at=began_at(request),
                 committed=receiving.publisher_for(request._request),  # noqa: SLF001  DRF has no other name for it
             )
         except InvalidValue as wrong:

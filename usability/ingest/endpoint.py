@@ -58,7 +58,7 @@ BACKLOG_WAIT_S = 10.0
 # The most bytes of decompressed bodies in that queue, and from there until the response. A decoded body takes
 # up to five times its size, and waits for PostgreSQL before it reaches the write buffer, which has its own limit.
 BACKLOGS_LIMIT_BYTES = 64 * 1024 * 1024
-TAKEN_LIMIT_BYTES = 24 * 1024 * 1024
+TAKEN_LIMIT_BYTES = 32 * 1024 * 1024
 # Maximum age of the cached custom metric types and of the cached roster.
 OWN_TYPES_MAX_S = 5.0
 ROSTER_MAX_S = 20.0
@@ -128,18 +128,19 @@ class Ingest:
         """Handle a request: 202 once the batch is durable, 200 for `validate_only`, or 503 if overloaded."""
         # The time that the body took to arrive must not pass for a sender's clock that is behind.
         arrived_at = dt.datetime.fromtimestamp(request.began_s, tz=dt.UTC)
+        sender = request.principal.app_name or request.principal.subject
         try:
             if request.principal.is_pupil or "origin" in request.headers:
-                await self._throttle_browser(request.body)
-            with self._taken.holding(len(request.body)):
+                await self._throttle_browser(request.body, sender)
+            with self._taken.holding(len(request.body), sender):
                 async with asyncio.timeout(TAKE_TIMEOUT_S):
                     return await self._take(request, arrived_at)
         except TimeoutError as error:
             raise _timeout_problem() from error
 
-    async def _throttle_browser(self, body: bytes) -> None:
+    async def _throttle_browser(self, body: bytes, sender: str) -> None:
         if len(body) > BACKLOG_BYTES:
-            with self._in_backlogs.holding(len(body)):
+            with self._in_backlogs.holding(len(body), sender):
                 async with asyncio.timeout(BACKLOG_WAIT_S):
                     await self._backlogs.next()
         elif b'"help_request"' not in body:

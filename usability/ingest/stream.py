@@ -11,6 +11,7 @@ Redis 6.2 are used.
 
 import asyncio
 import logging
+import math
 import os
 import struct
 import time
@@ -53,6 +54,8 @@ GATHER_S = 0.05
 IDLE_CLOSE_S = 1.0
 TIMEOUT_S = 2.0
 PAUSE_S = 2.0
+# How often a busy process renews its subscription, which also keeps a proxy from closing it as idle.
+SUBSCRIBE_EVERY_S = 10.0
 
 PUBLISHED = Counter("gaia_stream_metrics_total", "Metrics handed over to detection by the stream")
 DROPPED = Counter("gaia_stream_dropped_total", "Metrics whose hand-over failed; detection reads them as rows")
@@ -163,6 +166,7 @@ class Streamer:
         self._closing = False
         self._ahead: set[int] = set()
         self._subscribing: asyncio.Task[None] | None = None
+        self._subscribed_s = -math.inf
 
     def hand_over(self, stored: Sequence[Encoded]) -> None:
         """Queue the rows of one commit for publishing, without blocking.
@@ -218,11 +222,11 @@ class Streamer:
     async def _publish_until_idle(self) -> None:
         """Publish the queue over one connection, and return once it stays empty so that no idle task remains."""
         while self._waiting:  # more rows may have arrived while the connection was closing
-            if self._subscribing is None or self._subscribing.done():
-                self._subscribing = asyncio.create_task(self._subscribe(), name="ingest-subscribe")
+            self._subscribed_s = -math.inf
             try:
                 async with self._client as client:
                     while self._waiting:
+                        self._subscribe_if_due()
                         await self._send(client)
                         await self._wait_for_rows()
             except (RedisError, OSError, TimeoutError) as error:
@@ -231,8 +235,14 @@ class Streamer:
                 await asyncio.sleep(PAUSE_S)
                 self._drop(*self._take())
 
+    def _subscribe_if_due(self) -> None:
+        is_due = time.monotonic() - self._subscribed_s >= SUBSCRIBE_EVERY_S
+        if is_due and (self._subscribing is None or self._subscribing.done()):
+            self._subscribed_s = time.monotonic()
+            self._subscribing = asyncio.create_task(self._subscribe(), name="ingest-subscribe")
+
     async def _subscribe(self) -> None:
-        """Subscribe, or renew a subscription that Redis has lost. After a failure, the next connection tries again."""
+        """Subscribe, or renew a subscription that Redis has lost. A failure is left to the next renewal."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 await self._subscription.subscribe(PUBLISHERS)
