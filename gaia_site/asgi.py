@@ -1,7 +1,7 @@
 """The ASGI application of the web process.
 
-An HTTP request passes through `Drain` (graceful shutdown, metrics), `Hot` (the fast path), `Admission` (load
-shedding) and `Handler` (Django). A WebSocket passes host and origin checks on the way to its consumer.
+An HTTP request passes through `Drain` (graceful shutdown, metrics), `LargeBodies` (a bound on memory), `Hot` (the
+fast path), `Admission` (load shedding) and `Handler` (Django). A WebSocket passes host and origin checks on the way to its consumer.
 """
 
 import asyncio
@@ -36,6 +36,7 @@ from gaia_site.runtime import tune_gc
 from gaia_site.web.admission import Admission
 from gaia_site.web.drain import Drain, flush_on_shutdown
 from gaia_site.web.handler import Handler
+from gaia_site.web.large_bodies import LargeBodies
 from gaia_site.web.server import patch_daphne
 from usability import consumers as usability_consumers
 from usability.ingest.endpoint import close_ingest
@@ -105,7 +106,7 @@ if settings.GAIA.teacher_dashboard_enabled:
 websocket_urlpatterns.append(re_path("", _reject_socket))
 
 ending = asyncio.Event()
-http: hot.Application = hot.Hot(Admission(Handler()), hot_routes(), ending)
+http: hot.Application = LargeBodies(hot.Hot(Admission(Handler()), hot_routes(), ending))
 if settings.GAIA.otlp_endpoint:
     from gaia_site.tracing import traced
 

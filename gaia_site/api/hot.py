@@ -259,7 +259,7 @@ class Hot:
             principal.demand(*route.scopes)
             if not route.is_open_to_pages:
                 principal.demand_no_pupil()
-            body = body or await read_body(scope, receive, headers)
+            body = b"" if route.method == "GET" else body or await read_body(scope, receive, headers)
             if principal.is_pupil:
                 check_student_body_size(body)
             method, path = scope["method"], scope["path"].rstrip("/")

@@ -182,8 +182,8 @@ class Admission:
         It holds capacity from the end of its body (Django takes no thread earlier) until its response starts,
         so a slow client holds none.
         """
-        loop, area = asyncio.get_running_loop(), _area_of(scope["path"])
-        gate = self._gates[area, _credential_kind(scope, area)]
+        loop, area = asyncio.get_running_loop(), area_of(scope["path"])
+        gate = self._gates[area, credential_kind(scope, accepts_keys=area in AREAS_OF_KEYS)]
         ticket = Ticket(_flow_of(scope), loop.create_future())
         size_bytes = 0
 
@@ -243,25 +243,26 @@ def _shed(area: str) -> Problem:
     return Problem("overloaded", detail, retry_after_s=WAIT_MAX_S)
 
 
-def _area_of(path: str) -> str:
+def area_of(path: str) -> str:
+    """Return the area that a path belongs to. See `AREAS`."""
     first = path[1:].partition("/")[0]
     return first if first in AREAS else "portal"
 
 
-def _credential_kind(scope: Scope, area: str) -> str:
+def credential_kind(scope: Scope, *, accepts_keys: bool) -> str:
     """Return the kind of known-good credential in the request ("key", "token" or "login"), or "" for none.
 
     Each kind has its own gate per area, which requests with invented credentials cannot fill. This makes no
     query and grants no access.
     """
     headers = dict(scope["headers"])
-    if area in AREAS_OF_KEYS and (authorization := headers.get(b"authorization", b"").decode("latin-1")):
+    if accepts_keys and (authorization := headers.get(b"authorization", b"").decode("latin-1")):
         if has_known_key(authorization):
             return "key"
         return "token" if has_good_token(authorization) else ""
     cookies = parse_cookie(headers.get(b"cookie", b"").decode("latin-1"))
-    is_login = area != "sign-in" and is_known_login(cookies.get(settings.SESSION_COOKIE_NAME, ""))
-    return "login" if is_login else ""
+    is_login = is_known_login(cookies.get(settings.SESSION_COOKIE_NAME, ""))
+    return "login" if is_login and area_of(scope["path"]) != "sign-in" else ""
 
 
 def _flow_of(scope: Scope) -> tuple[str, Hashable]:

@@ -18,6 +18,8 @@ FRAMES_MAX = 500
 
 Even a six-byte frame costs the event loop 40 µs.
 """
+UNREAD_MAX = 16
+"""Maximum messages from a client that wait for the application. Further ones are dropped: no consumer reads any."""
 UNSENT_BYTES_MAX = 32 * 1024
 """Flush threshold for buffered frames. The transport can only apply backpressure to data that it was given."""
 FRAMED_REMEMBERED = 16
@@ -153,6 +155,11 @@ class SocketProtocol(ws_protocol.WebSocketProtocol):
         super().onFrameBegin()
         if self._frames > FRAMES_MAX:
             self.dropConnection(abort=True)
+
+    def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N802, N803, FBT001
+        """Bound daphne's queue, which nobody empties while a consumer is still checking the client's credentials."""
+        if self.application_queue.qsize() < UNREAD_MAX:
+            super().onMessage(payload, isBinary)
 
     def send_texts(self, texts: tuple[bytes, ...]) -> None:
         """Send `texts` as messages in one write if the socket is open. Sending each through Channels costs far more."""

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import io
 import json
+import select
 import socket
 import sys
 import time
@@ -22,6 +23,7 @@ from axes.models import AccessAttempt
 from django.core.handlers.asgi import ASGIRequest
 from django.db import connection, transaction
 from urllib3.exceptions import ReadTimeoutError
+from websockets.exceptions import ConnectionClosedError
 
 from coordination.log.client import node_client
 from coordination.machine.codec import decode_snapshot
@@ -578,6 +580,34 @@ def test_beacon_may_pass_its_key_in_the_query_string(site, page_key):
 
 def test_agent_key_cannot_write_metrics(site):
     assert site.agent("POST", "usability/metrics", []).status == 403
+
+
+def test_websocket_message_over_4_kib_closes_the_socket(site):
+    url = f"ws://127.0.0.1:{site.web.port}/ws/coordination/"
+    headers = {"Authorization": f"Bearer {site.secrets['agent']}"}
+    with websockets.sync.client.connect(url, additional_headers=headers) as link:
+        link.send("x" * 4097)
+        with pytest.raises(ConnectionClosedError) as closed:
+            list(link)
+
+    assert closed.value.rcvd.code == 1009
+
+
+def test_anonymous_uploads_that_never_end_are_bounded_and_leave_room_for_a_key(site, name):
+    head = f"POST /sign-in/ HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {LIMIT_BYTES}\r\n\r\n".encode()
+    site.session(name("known"))
+    with ExitStack() as stack:
+        uploads = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", site.web.port), 10)) for _ in range(6)
+        ]
+        for upload in uploads:
+            upload.sendall(head + bytes(LIMIT_BYTES - 1))
+
+        refused, _, _ = select.select(uploads, [], [], 10)
+        claim = site.agent("POST", "tasks/claim", CLAIM | {"session_name": "x" * 1_000_000})
+
+        assert refused[0].recv(12) == b"HTTP/1.1 503"
+        assert claim.status == 400
 
 
 async def all_of(receive):

@@ -38,12 +38,14 @@ SERVER = """
     loop.set_exception_handler(lambda _, about: errors.append(about) or loop.default_exception_handler(about))
     asyncioreactor.install(loop)
 
-    from gaia_site.web import http as web_http, server as web_server
+    from gaia_site.web import frames, http as web_http, server as web_server
 
     if "hasty" in sys.argv:
         web_http.REQUEST_TIMEOUT_S = 1.0
         web_server.KEEP_ALIVE_S = web_http.UNREAD_TIMEOUT_S = 2
         web_http.LINGER_S = 0.5
+    web_server.MESSAGE_BYTES_MAX = 1024 * 1024  # so that the echo can have long frames
+    unread_max = frames.UNREAD_MAX
     web_server.patch_daphne()
     steps, turns, ending = collections.Counter(), 0, asyncio.Event()
 
@@ -106,6 +108,7 @@ SERVER = """
 
     async def echo(scope, receive, send):
         await receive()
+        frames.UNREAD_MAX = unread_max if scope["path"] == "/deaf" else 10_000  # the echo must miss nothing
         protocol = scope["send_texts"].__self__
         if scope["path"] == "/no" or scope["root_path"]:
             await send({"type": "websocket.close", "code": 4403})
@@ -120,6 +123,12 @@ SERVER = """
             scope["send_texts"](tuple(b"x" * int(size) for size in scope["query_string"].split(b",")))
             await send({"type": "websocket.close"})
             scope["send_texts"]((b"too late",))
+        if scope["path"] == "/deaf":
+            while protocol.state == protocol.STATE_OPEN:
+                await asyncio.sleep(0.01)
+            while (await receive())["type"] == "websocket.receive":
+                steps[scope["client"][1]] += 1
+            return
         if scope["query_string"] == b"flood":
             while scope["has_room"].is_set():
                 await send({"type": "websocket.send", "text": "x" * 100_000})
@@ -572,6 +581,16 @@ async def test_oversized_websocket_message_closes_with_1009(port: int) -> None:
         assert link.close_code == 1009
 
     eventually(lambda: steps() == 1, "the application to be told", 10)
+
+
+async def test_messages_that_the_application_does_not_read_are_not_all_kept(port: int) -> None:
+    async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{port}/deaf") as link:
+        steps = resume_counter(link.get_extra_info("socket"))
+        await link.receive_str(timeout=5)
+        for _ in range(100):
+            await link.send_str("x")
+
+    assert eventually(steps, "the application to read what was kept", 10) == 16
 
 
 async def test_invalid_websocket_frame_closes_with_1002(port: int) -> None:

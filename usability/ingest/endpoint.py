@@ -25,6 +25,7 @@ from psycopg.errors import LockNotAvailable
 from psycopg.pq import Conninfo
 
 from gaia_site.api.bodies import values_in
+from gaia_site.api.byte_budget import ByteBudget
 from gaia_site.api.hot import HotRequest, HotResponse
 from gaia_site.api.idempotency import read_key, stored_form
 from gaia_site.api.throttling import ITEMS_A_REQUEST, StudentBudget
@@ -37,7 +38,7 @@ from usability.ingest.batch import Batch, BatchKey, Mismatch, Overloaded, Refuse
 from usability.ingest.buffer import WriteBuffer
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
-from usability.ingest.in_flight import BodiesInFlight, too_many_waiting
+from usability.ingest.in_flight import holding, too_many_waiting
 from usability.ingest.repeats import Outcome, codes_of, first_delivery, may_have_passed
 from usability.ingest.stream import Streamer
 from usability.ingest.turns import Ticker, TurnQueue
@@ -102,8 +103,8 @@ class Ingest:
     def __init__(self, conninfo: str, redis_url: str | None) -> None:
         self._turns = TurnQueue()
         self._backlogs = TurnQueue()
-        self._in_backlogs = BodiesInFlight(BACKLOGS_LIMIT_BYTES)
-        self._taken = BodiesInFlight(TAKEN_LIMIT_BYTES)
+        self._in_backlogs = ByteBudget(BACKLOGS_LIMIT_BYTES)
+        self._taken = ByteBudget(TAKEN_LIMIT_BYTES)
         self._pupils = Ticker(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
         self._buffer = WriteBuffer(conninfo, self._streamer.hand_over, unconfirmed=self._streamer.leave_gap)
@@ -132,7 +133,7 @@ class Ingest:
         try:
             if request.principal.is_pupil or "origin" in request.headers:
                 await self._throttle_browser(request.body, sender)
-            with self._taken.holding(len(request.body), sender):
+            with holding(self._taken, request.body, sender):
                 async with asyncio.timeout(TAKE_TIMEOUT_S):
                     return await self._take(request, arrived_at)
         except TimeoutError as error:
@@ -140,7 +141,7 @@ class Ingest:
 
     async def _throttle_browser(self, body: bytes, sender: str) -> None:
         if len(body) > BACKLOG_BYTES:
-            with self._in_backlogs.holding(len(body), sender):
+            with holding(self._in_backlogs, body, sender):
                 async with asyncio.timeout(BACKLOG_WAIT_S):
                     await self._backlogs.next()
         elif b'"help_request"' not in body:

@@ -1,0 +1,100 @@
+"""The bound on the memory of large request bodies, whichever part of the site serves them."""
+
+import asyncio
+import gzip
+from base64 import b64encode
+from collections.abc import AsyncIterator
+
+import pytest
+from asgiref.sync import sync_to_async
+
+from gaia_site.api.bodies import inflate
+from gaia_site.keys import issue_key, principal_of
+from gaia_site.problems import Problem
+from gaia_site.web import large_bodies
+from gaia_site.web.large_bodies import FREE_BYTES, LargeBodies
+
+LARGE = bytes(100_000)
+
+
+class Site:
+    """A view that reads its body and then waits, in front of which four `LARGE` bodies fit."""
+
+    def __init__(self) -> None:
+        self.calls: list[asyncio.Task[None]] = []
+        self._application = LargeBodies(self._view)
+
+    async def _view(self, scope, receive, send) -> None:
+        while True:
+            await receive()
+
+    async def admits(self, *parts: bytes, address: str = "a", is_whole: bool = True, **headers: str) -> bool:
+        messages = asyncio.Queue()
+        for number, part in enumerate(parts, 1):
+            more = number < len(parts) or not is_whole
+            messages.put_nowait({"type": "http.request", "body": part, "more_body": more})
+        named = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
+        scope = {"path": "/mcp", "headers": named, "client": (address, 1)}
+        self.calls.append(call := asyncio.create_task(self._application(scope, messages.get, None)))
+        await asyncio.sleep(0)
+        assert not call.done() or call.exception().slug == "overloaded"
+        return not call.done()
+
+    async def end_all(self) -> None:
+        for call in self.calls:
+            call.cancel()
+        await asyncio.gather(*self.calls, return_exceptions=True)
+
+
+@pytest.fixture
+async def site(monkeypatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(large_bodies, "BUDGET_BYTES", 4 * len(LARGE))
+    site = Site()
+    yield site
+    await site.end_all()
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+async def test_one_sender_leaves_a_quarter_to_the_others_and_all_is_released_in_the_end(site, is_whole):
+    for _ in range(2):
+        admitted = [await site.admits(LARGE, address=one, is_whole=is_whole) for one in "aaaabc"]
+
+        assert admitted == [True, True, True, False, True, False]
+        assert await site.admits(bytes(FREE_BYTES))
+        await site.end_all()
+
+
+async def test_body_that_is_refused_halfway_releases_what_it_held(site):
+    assert not await site.admits(LARGE, LARGE, LARGE, LARGE)
+    assert await site.admits(LARGE, LARGE, LARGE)
+
+
+async def test_announcing_a_large_body_takes_no_room(site):
+    assert all([await site.admits(b"", is_whole=False, content_length="300000") for _ in range(9)])
+    assert await site.admits(LARGE * 3)
+
+
+@pytest.mark.parametrize("cut", [-9, -3, -1])
+async def test_gzipped_body_counts_with_its_decompressed_size(site, cut):
+    packed = gzip.compress(LARGE * 2)
+
+    admitted = [await site.admits(packed[:cut], packed[cut:], content_encoding="gzip") for _ in range(2)]
+
+    assert admitted == [True, False]
+
+
+def test_gzipped_body_that_understates_its_size_is_rejected():
+    with pytest.raises(Problem):
+        inflate(gzip.compress(LARGE)[:-4] + (1).to_bytes(4, "little"), "gzip")
+
+
+@pytest.mark.django_db(transaction=True)
+async def test_known_key_has_its_own_budget_and_is_one_sender_however_it_is_written(site, admin_user):
+    _, secret = await sync_to_async(issue_key)(name="page", owner=admin_user, scopes=["metrics:write"])
+    await sync_to_async(principal_of)(secret)
+    invented = [await site.admits(LARGE, address=one, authorization=f"Bearer {one}") for one in "abcde"]
+
+    basic = [f"Basic {b64encode(f'{user}:{secret}'.encode()).decode()}" for user in "abcd"]
+    known = [await site.admits(LARGE, address=one, authorization=one) for one in basic]
+
+    assert (invented, known) == ([True] * 4 + [False], [True] * 3 + [False])
