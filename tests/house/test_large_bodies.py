@@ -6,7 +6,6 @@ from base64 import b64encode
 from collections.abc import AsyncIterator
 
 import pytest
-from asgiref.sync import sync_to_async
 
 from gaia_site.api.bodies import inflate
 from gaia_site.keys import issue_key, principal_of
@@ -88,10 +87,15 @@ def test_gzipped_body_that_understates_its_size_is_rejected():
         inflate(gzip.compress(LARGE)[:-4] + (1).to_bytes(4, "little"), "gzip")
 
 
-@pytest.mark.django_db(transaction=True)
-async def test_known_key_has_its_own_budget_and_is_one_sender_however_it_is_written(site, admin_user):
-    _, secret = await sync_to_async(issue_key)(name="page", owner=admin_user, scopes=["metrics:write"])
-    await sync_to_async(principal_of)(secret)
+@pytest.fixture
+def secret(admin_user) -> str:
+    """Return the secret of a key that this process has checked before."""
+    _, secret = issue_key(name="page", owner=admin_user, scopes=["metrics:write"])
+    principal_of(secret)
+    return secret
+
+
+async def test_known_key_has_its_own_budget_and_is_one_sender_however_it_is_written(site, secret):
     invented = [await site.admits(LARGE, address=one, authorization=f"Bearer {one}") for one in "abcde"]
 
     basic = [f"Basic {b64encode(f'{user}:{secret}'.encode()).decode()}" for user in "abcd"]
