@@ -18,7 +18,7 @@ from gaia_site.telemetry import REQUESTS_SHED
 from gaia_site.web.admission import area_of, credential_kind
 
 BUDGET_BYTES = 32 * 1024 * 1024
-"""The limit for each kind of credential. A decoded body can take ten times its size."""
+"""The limit for each kind of credential. A decoded body takes many times its size."""
 FREE_BYTES = PUPIL_LIMIT_BYTES
 """A body up to this size is not counted, so heartbeats and pupils' pages are never refused here."""
 
