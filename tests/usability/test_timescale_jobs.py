@@ -39,7 +39,8 @@ def store(*, age_days):
 def start_jobs(setting):
     """Have the scheduler start the jobs whose configuration has `setting`. Ids below 1000 are TimescaleDB's own."""
     values_of(
-        f"SELECT alter_job(job_id, next_start => now()) FROM {JOBS} WHERE job_id >= 1000 AND config ? %s",
+        "SELECT alter_job(job_id, scheduled => true, next_start => now())"  # another test may have paused it
+        f" FROM {JOBS} WHERE job_id >= 1000 AND config ? %s",
         setting,
     )
 
