@@ -18,7 +18,15 @@ from typing import Any, NamedTuple
 from django.db.models import Case, Exists, OuterRef, Q, When
 
 from gaia_site.database.plans import without_prepared_statements
-from usability.effect_measures import WINDOW, WORKING, BeforeAfter, Stretch, measure_of, measured
+from usability.effect_measures import (
+    RIGHT_ANSWERS,
+    WINDOW,
+    WORKING,
+    BeforeAfter,
+    Stretch,
+    measure_of,
+    measured,
+)
 from usability.kinds import AlertState, AlertVerb
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
 from usability.proportions import Gap, Share, averaged, gap, gap_of_gaps, mean_gap
@@ -57,17 +65,9 @@ class MatchCriteria(NamedTuple):
     severities: tuple[str, ...]
 
     def moments(self) -> Q:
-        """Return the filter that selects the matching `UnhelpedMoment` rows with data on both sides. See `is_comparable`."""
+        """Return the filter that selects the matching `UnhelpedMoment` rows that have data on both sides."""
         alike = Q(family=self.family, after_s=self.after_s, severity__in=self.severities)
-        return alike & Q(before_n__gt=0, after_n__gt=0) & ~Q(measure=WORKING, after_good=0)
-
-
-def is_comparable(measure: str, visit: BeforeAfter) -> bool:
-    """Return whether a visit can be compared with no help: for working time, only if the student worked again.
-
-    Controls have the same rule. A student who has left the room cannot be visited, and so is always among those.
-    """
-    return measure != WORKING or visit.after.right > 0
+        return alike & Q(before_n__gt=0, after_n__gt=0)
 
 
 def began_at(intervention: Intervention) -> dt.datetime:
@@ -116,24 +116,40 @@ def verdict_of_visits(visits: Sequence[BeforeAfter]) -> str:
     return _verdict(_mean_change(visits))
 
 
-def comparison_of_visit(own: BeforeAfter, others: Sequence[BeforeAfter]) -> str:
+def comparison_of_visit(own: BeforeAfter, others: Sequence[BeforeAfter], measure: str = RIGHT_ANSWERS) -> str:
     """Return whether the change with help was more than, like or less than without, or else insufficient_data.
 
     Episodes differ by more than sampling error, so to be more or less, it must also lie outside the controls'
-    95 % prediction interval (Hahn and Meeker 1991).
+    95 % prediction interval (Hahn and Meeker 1991). For `WORKING`, see `_worked_again`.
     """
     change, usual = _change_of_visit(own.before, own.after), _mean_change(others)
     if change is None or usual is None:
         return INSUFFICIENT
     # A prediction interval from n values is sqrt(n + 1) times as wide as the interval of their mean.
     reach = (usual.high - usual.value) * sqrt(len(others) + 1)
-    return _comparison(change, usual) if abs(change.value - usual.value) > reach else LIKE
+    found = _comparison(change, usual) if abs(change.value - usual.value) > reach else LIKE
+    if found == MORE and measure == WORKING and comparison_of_visit(own, _worked_again(others)) != MORE:
+        return LIKE
+    return found
 
 
-def comparison_of_visits(visits: Sequence[BeforeAfter], others: Sequence[BeforeAfter]) -> str:
+def comparison_of_visits(
+    visits: Sequence[BeforeAfter], others: Sequence[BeforeAfter], measure: str = RIGHT_ANSWERS
+) -> str:
     """Return the comparison with no help for the mean change over several visits."""
     change, usual = _mean_change(visits), _mean_change(others)
-    return INSUFFICIENT if change is None or usual is None else _comparison(change, usual)
+    found = INSUFFICIENT if change is None or usual is None else _comparison(change, usual)
+    if found == MORE and measure == WORKING:
+        return MORE if comparison_of_visits(_worked_again(visits), _worked_again(others)) == MORE else LIKE
+    return found
+
+
+def _worked_again(moments: Sequence[BeforeAfter]) -> list[BeforeAfter]:
+    """Return the moments after which the student did any work. Help is "more" only if it is so among these too.
+
+    A student who has left the room cannot be visited, and so makes no help look worse than it is.
+    """
+    return [one for one in moments if one.after.right]
 
 
 def _change_of_visit(before: Share, after: Share) -> Gap | None:
@@ -217,7 +233,7 @@ def _effect_json(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]
 
 def _compare_with_controls(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, Any] | None, str]:
     alert, criteria = intervention.alert, match_criteria_of(intervention)
-    if criteria is None or not is_comparable(measure_of(alert.alert_type), own):
+    if criteria is None:
         return None, INSUFFICIENT
     moments = UnhelpedMoment.objects.filter(criteria.moments(), at__gte=intervention.at - COMPARED_BACK)
     # Use the classroom's own controls if it has enough, or else the school's. Either way they are pooled, so
@@ -237,7 +253,7 @@ def _compare_with_controls(intervention: Intervention, own: BeforeAfter) -> tupl
                 "episodes": len(found),
                 "lasted_s": criteria.after_s,
                 "among": among,
-            }, comparison_of_visit(own, others)
+            }, comparison_of_visit(own, others, measure_of(alert.alert_type))
     return None, INSUFFICIENT
 
 

@@ -196,27 +196,45 @@ def test_brief_or_later_work_of_classmates_does_not_change_the_measure_of_a_stud
     assert (found.before, found.after) == (Share(6, 20), Share(20, 20))
 
 
-def test_students_who_left_the_room_do_not_make_help_look_better_than_none(room, alice, noon):
-    helped, unhelped, gone = ([f"{name}-{n}" for n in range(6)] for name in ("helped", "unhelped", "gone"))
-    everybody = [*helped, *unhelped, *gone]
-    Student.objects.ensure(dict.fromkeys(everybody, APP))
-    Enrollment.objects.bulk_create(Enrollment(classroom=room, student_id=pupil) for pupil in everybody)
+@pytest.mark.parametrize(
+    ("helped_minutes", "unhelped_minutes", "compared"),
+    [
+        ([9] * 10, [9] * 5 + [0] * 5, "like_without_help"),
+        ([10] * 6 + [0] * 4, [8] * 10, "like_without_help"),
+        ([9] * 10, [2] * 8 + [0] * 2, "more_than_without_help"),
+        ([0] * 10, [9] * 10, "less_than_without_help"),
+    ],
+    ids=["some unhelped have left", "help often failed", "help worked", "help always failed"],
+)
+def test_working_time_is_called_more_only_if_it_is_with_and_without_silent_students(
+    room, alice, noon, helped_minutes, unhelped_minutes, compared
+):
+    minutes = {f"helped-{n}": one for n, one in enumerate(helped_minutes)}
+    minutes |= {f"unhelped-{n}": one for n, one in enumerate(unhelped_minutes)}
+    Student.objects.ensure(dict.fromkeys(minutes, APP))
+    Enrollment.objects.bulk_create(Enrollment(classroom=room, student_id=pupil) for pupil in minutes)
     at_work(room, [f"p{n}" for n in range(6)], noon - 10 * MINUTE, 20, every_s=30)
-    at_work(room, everybody, noon - 10 * MINUTE, 7, every_s=30)
-    at_work(room, [*helped[1:], *unhelped], noon + MINUTE, 9, every_s=30)
-    for pupil in everybody:
+    at_work(room, minutes, noon - 10 * MINUTE, 3, every_s=30)
+    for pupil, worked in minutes.items():
+        at_work(room, [pupil], noon, worked, every_s=30)
         event = episode(room, pupil, noon, minutes=1, event_type="pause")
-        if pupil in helped:
+        if pupil.startswith("helped"):
             services.record_intervention(alert_of(event).pk, who=alice, kind="explained", now=noon)
 
     effects.measure_due(now=noon + 40 * MINUTE)
 
-    in_vain, *others = (one.effect for one in Intervention.objects.order_by("alert__student"))
-    assert (in_vain["verdict"], in_vain["compared"]) == ("worse", "insufficient_data")
-    assert {(one["compared"], one["unhelped"]["episodes"]) for one in others} == {("like_without_help", 6)}
-    trends = selectors.trends(room.pk, who=alice, since=noon - 60 * MINUTE, until=noon + 60 * MINUTE)
-    (kind,) = trends.help_kinds
-    assert (kind.times, kind.effect.unhelped_episodes, kind.effect.compared) == (6, 5, "like_without_help")
+    (kind,) = selectors.trends(
+        room.pk, who=alice, since=noon - 60 * MINUTE, until=noon + 60 * MINUTE
+    ).help_kinds
+    assert (kind.times, kind.effect.unhelped_episodes, kind.effect.compared) == (10, 10, compared)
+
+
+def test_one_visit_is_not_called_more_because_the_unhelped_students_had_left():
+    back, gone = (BeforeAfter(Share(6, 20), Share(after, 20)) for after in (18, 0))
+    others = [back] * 5 + [gone] * 95
+
+    assert effects.comparison_of_visit(back, others) == "more_than_without_help"
+    assert effects.comparison_of_visit(back, others, "working") == "like_without_help"
 
 
 def test_lesson_time_is_not_shown_by_the_students_own_work(room, noon):

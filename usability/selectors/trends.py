@@ -19,7 +19,6 @@ from usability.effects import (
     average_of,
     comparison_of_visits,
     counts_of,
-    is_comparable,
     match_controls,
     match_criteria_of,
     verdict_of_visits,
@@ -347,7 +346,7 @@ def _effects_by_kind(
     ):
         if len(found) < GROUP_MIN:
             continue
-        pairs = match_controls([row for row in found if is_comparable(measure, _counts(row))], moments)
+        pairs = match_controls(found, moments)
         if len(pairs) < GROUP_MIN:
             pairs = []
         kinds.append(HelpKind(kind, len(found), _pooled_effect(found, measure, pairs)))
@@ -379,7 +378,7 @@ def _pooled_effect(
         after_high=after_high,
         window_s=WINDOW.seconds,
         measure=measure,
-        compared=comparison_of_visits([_counts(row) for row, _ in pairs], controls),
+        compared=comparison_of_visits([_counts(row) for row, _ in pairs], controls, measure),
         unhelped_before=other.before.value,
         unhelped_after=other.after.value,
         unhelped_episodes=len(pairs),
