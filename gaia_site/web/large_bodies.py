@@ -1,7 +1,7 @@
 """A bound on the memory that large request bodies take, from their first byte until the response has been sent.
 
 Bytes count as they arrive, so that announcing a large body reserves nothing. A gzipped body counts with its
-decompressed size. Each kind of credential has its own budget, which requests with invented ones cannot use up.
+decompressed size. Each kind of known-good credential has its own budget, which other requests cannot use up.
 """
 
 from collections import defaultdict
@@ -65,8 +65,8 @@ class _CountedBody:
 
     def _decompressed_bytes(self) -> int:
         """Return the size of the whole body. Gzip ends with it (RFC 1952, ISIZE), and zlib rejects a false one."""
-        for name, _ in self._scope["headers"]:
-            if name == b"content-encoding":
+        for name, value in self._scope["headers"]:
+            if name == b"content-encoding" and b"gzip" in value.lower():
                 return max(self._received_bytes, int.from_bytes(self._last_bytes, "little"))
         return self._received_bytes
 

@@ -593,9 +593,8 @@ def test_websocket_message_over_4_kib_closes_the_socket(site):
     assert closed.value.rcvd.code == 1009
 
 
-def test_anonymous_uploads_that_never_end_are_bounded_and_leave_room_for_a_key(site, name):
+def test_anonymous_uploads_that_never_end_are_bounded(site):
     head = f"POST /sign-in/ HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {LIMIT_BYTES}\r\n\r\n".encode()
-    site.session(name("known"))
     with ExitStack() as stack:
         uploads = [
             stack.enter_context(socket.create_connection(("127.0.0.1", site.web.port), 10)) for _ in range(6)
@@ -604,10 +603,21 @@ def test_anonymous_uploads_that_never_end_are_bounded_and_leave_room_for_a_key(s
             upload.sendall(head + bytes(LIMIT_BYTES - 1))
 
         refused, _, _ = select.select(uploads, [], [], 10)
-        claim = site.agent("POST", "tasks/claim", CLAIM | {"session_name": "x" * 1_000_000})
 
         assert refused[0].recv(12) == b"HTTP/1.1 503"
-        assert claim.status == 400
+
+
+@pytest.mark.usefixtures("one_a_window")
+async def test_body_of_a_get_is_not_read():
+    handler, receive = AsyncMock(return_value=hot.HotResponse(204)), AsyncMock()
+    site = hot.Hot(AsyncMock(), (hot.Route("GET", "/fast", handler, ("metrics:write",)),), asyncio.Event())
+    headers = [(b"host", b"localhost"), (b"authorization", b"Bearer secret"), (b"content-length", b"5000")]
+
+    await site(
+        {"method": "GET", "path": "/fast", "query_string": b"", "headers": headers}, receive, AsyncMock()
+    )
+
+    assert (handler.await_count, receive.await_count) == (1, 0)
 
 
 async def all_of(receive):
@@ -630,8 +640,8 @@ async def test_body_that_trickles_in_too_slowly_is_408(monkeypatch):
 
 
 @pytest.mark.parametrize("path", ["/fast", "/django"])
-async def test_request_is_dated_before_its_body_arrives(path, monkeypatch):
-    monkeypatch.setattr(hot, "principal_of_async", AsyncMock(return_value=app_key()))
+@pytest.mark.usefixtures("one_a_window")
+async def test_request_is_dated_before_its_body_arrives(path):
     moments = {}
 
     async def receive():

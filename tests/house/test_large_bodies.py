@@ -82,6 +82,10 @@ async def test_gzipped_body_counts_with_its_decompressed_size(site, cut):
     assert admitted == [True, False]
 
 
+async def test_end_of_a_body_that_is_not_gzipped_is_not_taken_for_its_size(site):
+    assert await site.admits(b'{"wait_s": 5}', content_encoding="identity")
+
+
 def test_gzipped_body_that_understates_its_size_is_rejected():
     with pytest.raises(Problem):
         inflate(gzip.compress(LARGE)[:-4] + (1).to_bytes(4, "little"), "gzip")

@@ -9,6 +9,7 @@ from gaia_site.telemetry import REQUESTS_SHED
 
 # A body up to this size, such as a help request, may use a budget's reserve.
 SMALL_BYTES = 6 * 1024
+SHED = REQUESTS_SHED.labels("ingest")
 
 
 @contextmanager
@@ -24,5 +25,5 @@ def holding(budget: ByteBudget, body: bytes, sender: str) -> Iterator[None]:
 
 def too_many_waiting() -> Problem:
     """Count a batch that there is no room for, and return its problem."""
-    REQUESTS_SHED.labels("ingest").inc()
+    SHED.inc()
     return Problem("overloaded", "Too many metrics are waiting to be stored. Send the batch again later.")

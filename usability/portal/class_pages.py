@@ -244,7 +244,7 @@ def _changed_seats_text(seats: dict[str, str], current: ClassSettings) -> str:
         if pupil.student_id in seats
     )
     return _(
-        "While you were editing, somebody else moved %(moves)s. To use your seats instead, press Save seats again."
+        "While you were editing, somebody else moved %(moves)s. Check the map, then press Save seats again."
     ) % {"moves": moves}
 
 
