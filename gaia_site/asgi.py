@@ -1,7 +1,8 @@
 """The ASGI application of the web process.
 
 An HTTP request passes through `Drain` (graceful shutdown, metrics), `LargeBodies` (a bound on memory), `Hot` (the
-fast path), `Admission` (load shedding) and `Handler` (Django). A WebSocket passes host and origin checks on the way to its consumer.
+fast path), `Admission` (load shedding) and `Handler` (Django). A WebSocket passes host and origin checks on the way
+to its consumer.
 """
 
 import asyncio

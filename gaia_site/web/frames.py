@@ -18,6 +18,8 @@ FRAMES_MAX = 500
 
 Even a six-byte frame costs the event loop 40 µs.
 """
+MESSAGE_BYTES_MAX = 4096
+"""The largest message from a client. Ours send none, but a library may send its own pings as text."""
 UNREAD_MAX = 16
 """Maximum messages from a client that wait for the application. Further ones are dropped: no consumer reads any."""
 UNSENT_BYTES_MAX = 32 * 1024
@@ -155,6 +157,12 @@ class SocketProtocol(ws_protocol.WebSocketProtocol):
         super().onFrameBegin()
         if self._frames > FRAMES_MAX:
             self.dropConnection(abort=True)
+
+    def onMessageFrameBegin(self, length: int) -> None:  # noqa: N802
+        """Close with 1009 on a message that is too large. autobahn's own limit would apply to our messages too."""
+        super().onMessageFrameBegin(length)
+        if self.message_data_total_length > MESSAGE_BYTES_MAX and not self.failedByMe:
+            self._fail_connection(self.CLOSE_STATUS_CODE_MESSAGE_TOO_BIG, "message too large")
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N802, N803, FBT001
         """Bound daphne's queue, which nobody empties while a consumer is still checking the client's credentials."""

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import Callable
 
-MESSAGE_BYTES_MAX = 4096
-"""The largest WebSocket message from a client. Ours send none, but a library may send its own pings as text."""
 KEEP_ALIVE_S = 130
 """How long an idle connection stays open between requests.
 
@@ -58,13 +56,7 @@ class WebServer(server.Server):
         self, application: Callable[..., Any], listener: socket.socket, ending: asyncio.Event
     ) -> None:
         super().__init__(
-            application,
-            endpoints=["none"],
-            signal_handlers=False,
-            ready_callable=self._set_up,
-            verbosity=0,
-            websocket_max_message_size=MESSAGE_BYTES_MAX,
-            websocket_max_frame_size=MESSAGE_BYTES_MAX,
+            application, endpoints=["none"], signal_handlers=False, ready_callable=self._set_up, verbosity=0
         )
         self.endpoints: list[str] = []  # daphne's constructor insists on an endpoint
         self._listener = listener

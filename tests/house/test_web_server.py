@@ -44,8 +44,7 @@ SERVER = """
         web_http.REQUEST_TIMEOUT_S = 1.0
         web_server.KEEP_ALIVE_S = web_http.UNREAD_TIMEOUT_S = 2
         web_http.LINGER_S = 0.5
-    web_server.MESSAGE_BYTES_MAX = 1024 * 1024  # so that the echo can have long frames
-    unread_max = frames.UNREAD_MAX
+    limits = frames.UNREAD_MAX, frames.MESSAGE_BYTES_MAX
     web_server.patch_daphne()
     steps, turns, ending = collections.Counter(), 0, asyncio.Event()
 
@@ -108,7 +107,8 @@ SERVER = """
 
     async def echo(scope, receive, send):
         await receive()
-        frames.UNREAD_MAX = unread_max if scope["path"] == "/deaf" else 10_000  # the echo must miss nothing
+        # An echo must miss nothing, and have long frames.
+        frames.UNREAD_MAX, frames.MESSAGE_BYTES_MAX = limits if scope["path"] == "/deaf" else (10_000, 2**20)
         protocol = scope["send_texts"].__self__
         if scope["path"] == "/no" or scope["root_path"]:
             await send({"type": "websocket.close", "code": 4403})
@@ -591,6 +591,17 @@ async def test_messages_that_the_application_does_not_read_are_not_all_kept(port
             await link.send_str("x")
 
     assert eventually(steps, "the application to read what was kept", 10) == 16
+
+
+async def test_limit_on_a_clients_messages_does_not_apply_to_the_servers(port: int) -> None:
+    async with (
+        aiohttp.ClientSession() as http,
+        http.ws_connect(f"http://127.0.0.1:{port}/deaf?{'x' * 8000}") as link,
+    ):
+        assert len(await link.receive_str(timeout=5)) > 8000
+        await link.send_str("x" * 4097)
+        assert (await link.receive(timeout=5)).type is aiohttp.WSMsgType.CLOSE
+        assert link.close_code == 1009
 
 
 async def test_invalid_websocket_frame_closes_with_1002(port: int) -> None:
