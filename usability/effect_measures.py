@@ -27,8 +27,8 @@ STROKES_MIN = 10
 # In a larger class, a sample of this size decides when a lesson was running. Otherwise the cost would grow
 # with the square of the class size.
 CLASSMATES_MAX = 40
-# Classmates who were active in fewer bins than this say nothing about when a lesson was running.
-LESSON_BINS_MIN = 5
+# A few classmates who were active in fewer bins than this say nothing about when a lesson was running.
+COMPANY_BINS_MIN = 5
 
 RIGHT_ANSWERS = "right_answers"
 WORKING = "working"
@@ -107,12 +107,11 @@ class MeasureSeries:
         """
         bins = {*before, *after}
         lesson, in_company = self.lesson & bins, self.in_company & bins
-        is_lesson = len(lesson) >= LESSON_BINS_MIN
-        counted = lesson if is_lesson else in_company if len(in_company) >= LESSON_BINS_MIN else bins
+        counted = lesson or (in_company if len(in_company) >= COMPANY_BINS_MIN else bins)
         worked = {place for place in counted if place in self.counts and self.counts[place].right}
 
         def share_of(side: range) -> Share:
-            if not is_lesson and self.counts.keys().isdisjoint(side):
+            if not lesson and self.counts.keys().isdisjoint(side):
                 return Share(0, 0)
             return Share(len(worked.intersection(side)), len(counted.intersection(side)))
 

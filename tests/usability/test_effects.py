@@ -181,9 +181,7 @@ def test_any_classmate_shows_the_bell_if_too_few_are_present_for_a_lesson(room, 
     assert around(Stretch(("p0",), APP, noon, "working", room.pk)).after == after
 
 
-@pytest.mark.parametrize(
-    ("classmates", "begins", "minutes"), [(("p1",), -2, 1), (("p1", "p2"), -2, 1), (("p1", "p2"), 15, 3)]
-)
+@pytest.mark.parametrize(("classmates", "begins", "minutes"), [(("p1",), -2, 1), (("p1", "p2"), 15, 3)])
 def test_brief_or_later_work_of_classmates_does_not_change_the_measure_of_a_student_alone(
     room, noon, classmates, begins, minutes
 ):
