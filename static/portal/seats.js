@@ -13,8 +13,8 @@ const columns = Number(editor.querySelector("[data-columns]").dataset.columns);
 let picked = null;
 
 const seatOf = (input) => input.value.trim().toUpperCase();
-// After a refused save, an input's default value is the refused seat. The hidden field has the stored one.
-const isMoved = (input) => seatOf(input) !== form.elements[input.name.replace("seat:", "was:")].value;
+const storedSeatOf = (input) => form.elements[input.name.replace("seat:", "was:")].value;
+const isMoved = (input) => seatOf(input) !== storedSeatOf(input);
 const isOnMap = (input) => places.some((button) => button.dataset.place === seatOf(input)) && inputAt(seatOf(input)) === input;
 
 // Of two students with the same seat, the one who is stored there keeps it.
@@ -163,7 +163,12 @@ editor.addEventListener("drop", (event) => {
 editor.addEventListener("dragend", () => {
   if (picked) cancelPick();
 });
-for (const input of inputs) input.addEventListener("input", show);
+for (const input of inputs) {
+  // After a refused save, the default is the refused seat. unsaved.js would miss that move, or count its undoing.
+  const stored = storedSeatOf(input);
+  if (input.defaultValue !== stored) Object.assign(input, { defaultValue: stored, value: input.value });
+  input.addEventListener("input", show);
+}
 
 places.forEach((button, index) => { button.tabIndex = index ? -1 : 0; });
 editor.hidden = false;

@@ -12,7 +12,7 @@ const isTick = (field) => field.type === "checkbox" || field.type === "radio";
 const keyOf = (field) => isTick(field) ? `${field.name}=${field.value}` : field.name;
 const formOf = (reminder) => document.getElementById(reminder.dataset.unsaved);
 const fieldsOf = (reminder) => [...formOf(reminder).querySelectorAll(CARRIED)];
-// A form that the server refused comes back with the entries as its defaults.
+// Rules that the server refused come back with the entries as their defaults.
 const isUnsaved = (reminder) => "refused" in reminder.dataset || fieldsOf(reminder).some(isEdited);
 
 function isEdited(field) {

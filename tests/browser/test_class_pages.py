@@ -353,6 +353,29 @@ def test_entries_that_were_refused_are_kept_when_another_part_is_saved(
         expect(teacher.locator(field).first).to_have_value("99")
 
 
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_leaving_after_a_refused_move_asks_unless_the_move_was_undone(
+    teacher: Page, demo: Demo, is_undone: bool
+) -> None:
+    asked = []
+    teacher.on("dialog", lambda dialog: (asked.append(dialog.type), dialog.accept()))
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        teacher.get_by_text("Seats as a table").click()
+        seat = teacher.locator("[data-seat]").first
+        stored = seat.input_value()
+        seat.fill("99")
+        with teacher.expect_navigation():
+            teacher.get_by_role("button", name="Save seats").click()
+        if is_undone:
+            seat.fill(stored)
+
+        teacher.get_by_role("link", name="Trends", exact=True).click()
+
+        teacher.wait_for_url("**/trends/")
+        assert asked == ([] if is_undone else ["beforeunload"])
+
+
 @pytest.mark.parametrize(("apart_s", "taps"), [(0.3, 0), (0.6, 1)])
 def test_double_tap_on_pause_alerts_does_not_resume_them(
     teacher: Page, demo: Demo, apart_s: float, taps: int

@@ -1477,26 +1477,21 @@ def reseat(demo: Demo, *, old: str, new: str) -> None:
         )
 
 
-@pytest.mark.parametrize("far_seat", ["H1", "F9"])
-def test_card_loses_its_seat_locator_when_the_room_outgrows_it(
-    teacher: Page, demo: Demo, far_seat: str
+@pytest.mark.parametrize(("last_seat", "shape"), [("H7", 8 / 7), ("L7", 12 / 7), ("G12", 7 / 12)])
+def test_seat_locator_has_the_shape_of_the_room_and_marks_its_last_seat_in_the_corner(
+    teacher: Page, demo: Demo, last_seat: str, shape: float
 ) -> None:
-    with psycopg.connect(
-        demo.database_url
-    ) as connection:  # Another test adds a row to the class that is copied.
-        connection.execute(
-            "UPDATE usability_enrollment SET seat = '' WHERE classroom_id = %s AND seat !~ '^[A-F][1-5]$'",
-            [demo.classroom_id],
-        )
+    reseat(demo, old="B1", new=last_seat)
     page = opened(teacher, demo)
-    card = card_of(page, asking(page, demo, demo.student_ids[9]))
-    expect(card.locator(".locator")).to_be_visible()
 
-    reseat(demo, old="B1", new=far_seat)
-    page.reload()
+    card = card_of(page, asking(page, demo, demo.student_ids[1]))
 
-    expect(card).to_contain_text("Seat")
-    expect(card.locator(".locator")).to_be_hidden()
+    expect(card).to_contain_text(f"Seat {last_seat}")
+    room, seat = (card.locator(part).bounding_box() for part in (".locator", ".l-here"))
+    assert room["width"] / room["height"] == pytest.approx(shape, rel=0.04)
+    assert seat["x"] + seat["width"] == pytest.approx(room["x"] + room["width"], abs=0.5)
+    assert seat["y"] + seat["height"] == pytest.approx(room["y"] + room["height"], abs=0.5)
+    assert room["height"] < 32
 
 
 BROKEN_WORDS = """(names) => names.flatMap(({ firstChild: text }) => [...text.data.matchAll(/\\p{L}+/gu)].filter((word) => {

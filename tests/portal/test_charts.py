@@ -250,7 +250,7 @@ def test_minutes_filter_formats_seconds_minutes_and_hours(seconds, said):
 
 @pytest.mark.parametrize(
     ("place", "corner"),
-    [("A1", "(-1, -1)"), ("C2", "(9, 4)"), ("F5", "(24, 19)"), ("", "None"), ("G1", "None"), ("A6", "None")],
+    [("A1", "(0, 0)"), ("C2", "(10, 5)"), ("L12", "(55, 55)"), ("", "None"), ("M1", "None"), ("A13", "None")],
 )
 def test_seat_locator_has_a_position_only_for_seats_within_its_grid(place, corner):
     assert rendered("{% seat_corner place as corner %}{{ corner }}", place=place) == corner

@@ -157,6 +157,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
     live_class = selectors.live_class(classroom_id, who=request.user, now=now)
     cards = cards_of([*live_class.signals, *visits_to_note(classroom_id, who=request.user, now=now)])
     severities = {card.key: card.signal.severity for card in cards}
+    seat_columns, seat_rows = map_size_of(seat.place for seat in live_class.seats)
     return {
         "classroom": request.classroom,
         "live": live_class,
@@ -164,7 +165,8 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         "seats": [(seat, seat.pupil and severities.get(seat.pupil.student_id)) for seat in live_class.seats],
         "snoozed": cards_of(live_class.snoozed),
         "now": now,
-        "seat_columns": map_size_of(seat.place for seat in live_class.seats)[0],
+        "seat_columns": seat_columns,
+        "seat_rows": seat_rows,
         # The only seat in the tab order. The arrow keys reach the others.
         "first_taken": next((seat.place for seat in live_class.seats if seat.pupil), ""),
         "pupil_count": sum(astuple(live_class.tally)),

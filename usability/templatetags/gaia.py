@@ -1,7 +1,7 @@
 """Template tags shared by the portal's pages and the fragments pushed to them."""
 
 import re
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable
 from datetime import datetime, timedelta
 from functools import lru_cache
 
@@ -18,7 +18,8 @@ from gaia_site.icons import icon
 from usability.portal import charts, words
 from usability.portal.card_markup import render_card
 from usability.portal.cards import Card
-from usability.selectors.shapes import Effect, Pause, Seat, Strip
+from usability.selectors.live import map_size_of
+from usability.selectors.shapes import Effect, Pause, Strip
 
 register = template.Library()
 register.simple_tag(icon)
@@ -127,20 +128,12 @@ def strip_band(strip: Strip) -> tuple[float, float] | None:
 
 @register.simple_tag
 def seat_corner(place: str) -> tuple[int, int] | None:
-    """Return the upper left corner of a seat such as `C2` on the locator, or None if it is outside it.
+    """Return the upper left corner of a seat such as `C2` on the locator, or None if no room has that seat.
 
-    The locator is the miniature seat map on a card: a grid of 6 by 5 dots, 5 units apart.
+    The locator is the miniature seat map on a card: a grid of dots, 5 units apart.
     """
-    column, row = "ABCDEF".find(place[:1]), place[1:]
-    if not place or column < 0 or row not in {"1", "2", "3", "4", "5"}:
-        return None
-    return 5 * column - 1, 5 * int(row) - 6
-
-
-@register.filter
-def fits_locator(seats: Iterable[Seat]) -> bool:
-    """Return whether the locator has a dot for every seat of a room."""
-    return all(seat_corner(seat.place) for seat in seats)
+    column, row = map_size_of([place])
+    return (5 * (column - 1), 5 * (row - 1)) if row else None
 
 
 # The before and after figures as a phrase, by measure. Higher is better for each.
