@@ -832,7 +832,7 @@ def test_timeline_and_export_keep_a_finding_that_ended_before_its_episode(as_ali
     assert next(csv.DictReader(io.StringIO(export.text)))["reason"] == f"{share}; {streak}"
 
 
-def test_timeline_does_not_repeat_a_finding_that_was_retracted(as_alice, classroom, history):
+def test_student_page_neither_repeats_nor_counts_a_finding_that_was_retracted(as_alice, classroom, history):
     details = {"reason": "Taken back", "closed_by": "late", "findings": [{"reason": "Nothing typed"}]}
     FrustrationEvent.objects.update(details=details)
 
@@ -840,6 +840,7 @@ def test_timeline_does_not_repeat_a_finding_that_was_retracted(as_alice, classro
 
     assert "Taken back" in timeline.text
     assert "Nothing typed" not in timeline.text
+    assert "<dt>Signals</dt><dd>0</dd>" in timeline.text
 
 
 def test_student_page_describes_the_effect_of_help(as_alice, classroom, history):

@@ -289,6 +289,11 @@ class StudentPage:
     last_seen: datetime | None
     late_count: int
 
+    @property
+    def signal_count(self) -> int:
+        """The number of episodes, without those that were taken back because the student had been working."""
+        return sum(one.details.get("closed_by") != "late" for one in self.episodes)
+
 
 @dataclass(frozen=True, slots=True)
 class ClassroomMetrics:
