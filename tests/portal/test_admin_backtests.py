@@ -9,6 +9,7 @@ from dataclasses import replace
 from types import ModuleType
 
 import pytest
+from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
 from django.db import OperationalError
 from django.test import Client
@@ -182,6 +183,7 @@ def test_saving_a_candidate_twice_creates_one_version(
         page = operator.post(address, {"classroom": classroom.pk, "state": state}, follow=True)
 
     assert list(DetectorProfile.objects.exclude(pk=stored.pk).values_list("state", flat=True)) == [state]
+    assert LogEntry.objects.filter(change_message__startswith="Saved as").count() == 1
     assert "Saved: " in page.text
     assert "The linked version is retired now" not in page.text
 

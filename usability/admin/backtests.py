@@ -12,6 +12,7 @@ from uuid import UUID
 from django import forms
 from django.conf import settings
 from django.contrib import admin, messages
+from django.contrib.admin.models import LogEntry
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.shortcuts import get_object_or_404, render
@@ -245,7 +246,10 @@ class BackTestAdmin(Window):
                     state=request.POST.get("state", ProfileState.DRAFT),
                     note=request.POST.get("note", "").replace("\0", ""),
                 )
-                self.log_change(request, row, f"Saved as {version} ({version.get_state_display()}).")
+                saved = f"Saved as {version} ({version.get_state_display()})."
+                # A double click saves once.
+                if not LogEntry.objects.filter(object_id=str(row.pk), change_message=saved).exists():
+                    self.log_change(request, row, saved)
         except UsabilityError as refusal:
             messages.error(request, refusal.detail)
             return back
