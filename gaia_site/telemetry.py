@@ -6,7 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from http.client import responses
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, Counter, Gauge, Histogram, generate_latest
@@ -16,10 +16,7 @@ from redis import RedisError
 from gaia_site.database.watched import LoggedOutage
 from gaia_site.env import LogFormat
 
-if TYPE_CHECKING:
-    pass
-
-BROKER_AWAY_EVERY_S = 60.0
+REPEAT_WARNING_S = 60.0
 
 REQUESTS = Counter("gaia_http_requests_total", "Answered HTTP requests", ["method", "status"])
 REQUEST_SECONDS = Histogram(
@@ -101,6 +98,24 @@ class RedactRequestFilter(logging.Filter):
         return True
 
 
+class RetryLog:
+    """The warnings of a loop that retries. A new reason is logged at once, and then only once a minute."""
+
+    def __init__(self, log: logging.Logger, event: str) -> None:
+        self._log = log
+        self._event = event
+        self._logged: list[dict[str, str]] = []
+        self._forget_at_s = float("-inf")
+
+    def warn(self, **fields: str) -> None:
+        """Log the event with these fields, unless it has lately been logged with them."""
+        if (now_s := time.monotonic()) >= self._forget_at_s:
+            self._logged, self._forget_at_s = [], now_s + REPEAT_WARNING_S
+        if fields not in self._logged:
+            self._logged.append(fields)
+            self._log.warning(self._event, extra=fields)
+
+
 class BrokerOutageFilter(logging.Filter):
     """A filter that reduces channels_redis's traceback per second during a Redis outage to a warning per minute."""
 
@@ -112,7 +127,7 @@ class BrokerOutageFilter(logging.Filter):
         if not isinstance(error, RedisError | OSError):
             return True
         if (now_s := time.monotonic()) >= self._quiet_until_s:
-            self._quiet_until_s = now_s + BROKER_AWAY_EVERY_S
+            self._quiet_until_s = now_s + REPEAT_WARNING_S
             logging.getLogger("gaia.push").warning("hints_not_heard", extra={"error": type(error).__name__})
         return False
 

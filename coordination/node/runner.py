@@ -43,6 +43,7 @@ from coordination.node.replica import Listener, Replica
 from coordination.node.waiters import WaitingClaims, WaitingLocks, freed_by
 from gaia_site.database.background import release_connection_if_needed
 from gaia_site.env import Environment
+from gaia_site.telemetry import RetryLog
 
 log = logging.getLogger("gaia.node")
 
@@ -258,6 +259,7 @@ class Node:
     def _repeat(self, name: str, step: Callable[[], bool], pause: Callable[[], object]) -> None:
         """Call `step` until the node stops, retrying transient errors (no leader, no database) with backoff."""
         back_off_s, failing = 0.05, DUTY_FAILING.labels(name)
+        retries = RetryLog(log, "duty_waits")
         try:
             while not self._stopping.is_set():
                 try:
@@ -271,9 +273,7 @@ class Node:
                     failing.set(1)
                     # A connection that PostgreSQL has terminated stays broken until we close it.
                     connections.close_all()
-                    log.warning(
-                        "duty_waits", extra={"duty": name, "reason": f"{type(error).__name__}: {error}"}
-                    )
+                    retries.warn(duty=name, reason=f"{type(error).__name__}: {error}")
                     self._stopping.wait(back_off_s)
                     back_off_s = min(BACK_OFF_MAX_S, back_off_s * 2)
         except BaseException as failure:  # noqa: BLE001  top of the thread: log it and stop the node

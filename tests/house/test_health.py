@@ -7,6 +7,7 @@ import logging.config
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -215,6 +216,19 @@ def test_csrf_failure_is_logged_with_its_reason_but_no_client_data(
     Client(enforce_csrf_checks=True).post("/sign-in/", headers=headers)
 
     assert caplog.messages == [logged]
+
+
+def test_retrying_loop_logs_a_reason_once_a_minute_and_a_new_one_at_once(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    retries = telemetry.RetryLog(logging.getLogger("gaia.test"), "duty_waits")
+    now_s = 0
+    monkeypatch.setattr(telemetry, "time", SimpleNamespace(monotonic=lambda: now_s))
+
+    for now_s in range(130):
+        retries.warn(reason="no database" if now_s < 125 or now_s % 2 else "no leader")
+
+    assert [record.reason for record in caplog.records] == 3 * ["no database"] + ["no leader"]
 
 
 def test_forbidden_page_is_logged_by_route_without_the_student_id(

@@ -21,6 +21,7 @@ from django.utils import timezone
 from gaia_site import monitor
 from gaia_site.database.causes import cause_of
 from gaia_site.runtime import tune_gc
+from gaia_site.telemetry import RetryLog
 from usability.worker.duties import FIRST, SNAPSHOTS_FOR_S, Duties
 from usability.worker.loop import Worker
 
@@ -134,12 +135,13 @@ def _repeat(
     rest_s: float,
 ) -> None:
     """Call `step` until stopped, resting `rest_s` after a step without work and retrying on database errors."""
+    retries = RetryLog(log, "worker_waits_for_database")
     while not stopping.is_set():
         watchdog.beat()
         try:
             if not step():
                 stopping.wait(rest_s)
         except DatabaseError as error:
-            log.warning("worker_waits_for_database", extra={"worker": name, **cause_of(error)})
+            retries.warn(worker=name, **cause_of(error))
             connections.close_all()
             stopping.wait(RETRY_S)
