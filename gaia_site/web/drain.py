@@ -14,6 +14,7 @@ import threading
 import time
 from functools import cache
 from http import HTTPMethod
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -61,6 +62,9 @@ class Drain:
         self._open = 0
         self._quiet_since_s = float("-inf")
         REQUESTS_OPEN.set_function(lambda: self._open)
+        # Prometheus sees no increase in a series that starts with its first burst.
+        for method, status in product(("GET", "POST"), (500, 503)):
+            _requests(method, status)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request or WebSocket."""
