@@ -79,6 +79,11 @@ def check_declared_size(content_length: str | None, limit_bytes: int = LIMIT_BYT
         raise too_large()
 
 
+def is_gzip(content_encoding: str) -> bool:
+    """Return whether this Content-Encoding names gzip, the only compression that `inflate` accepts."""
+    return content_encoding.strip().lower() in ("gzip", "x-gzip")
+
+
 def inflate(raw: bytes, content_encoding: str, limit_bytes: int = LIMIT_BYTES) -> bytes:
     """Return the decompressed body. Raises as soon as it exceeds `limit_bytes`, which defuses gzip bombs."""
     if len(raw) > limit_bytes:
@@ -86,7 +91,7 @@ def inflate(raw: bytes, content_encoding: str, limit_bytes: int = LIMIT_BYTES) -
     encoding = content_encoding.strip().lower()
     if encoding in ("", "identity"):
         return raw
-    if encoding not in ("gzip", "x-gzip"):
+    if not is_gzip(encoding):
         raise Problem(
             "unsupported-media-type",
             f"Content-Encoding {encoding[:40]!r} is not supported; send gzip or none.",

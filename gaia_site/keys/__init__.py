@@ -7,8 +7,8 @@ from gaia_site.keys.logins import principal_in_admin, principal_of_login, princi
 from gaia_site.keys.lookup import (
     KeysUnavailable,
     forget_keys,
-    has_known_key,
     keep_cache_swept,
+    known_key,
     principal_of,
     principal_of_async,
 )
@@ -26,10 +26,10 @@ __all__ = [
     "end_of_key",
     "forget_keys",
     "has_good_token",
-    "has_known_key",
     "issue_key",
     "issue_session_token",
     "keep_cache_swept",
+    "known_key",
     "origins_of",
     "principal_in_admin",
     "principal_now",

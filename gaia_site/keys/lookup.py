@@ -97,8 +97,8 @@ async def principal_of_async(secret: str) -> Principal:
     return _verify(secret, entry)
 
 
-def has_known_key(authorization: str) -> bool:
-    """Return whether the header carries an API key that was valid when last cached, however long ago.
+def known_key(authorization: str) -> Principal | None:
+    """Return the caller if the header carries an API key that was valid when last cached, however long ago.
 
     This makes no query, so it must not be used to grant access. Session tokens do not count, since every
     student has one.
@@ -107,8 +107,8 @@ def has_known_key(authorization: str) -> bool:
         secret = basic_or_bearer(authorization)
         entry = _cache.get(prefix_of(secret))
     except Problem:
-        return False
-    return entry is not None and hmac.compare_digest(digest_of(secret), entry.digest)
+        return None
+    return entry.principal if entry and hmac.compare_digest(digest_of(secret), entry.digest) else None
 
 
 def evict(prefix: str) -> None:

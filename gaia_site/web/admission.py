@@ -20,7 +20,8 @@ from django.http import parse_cookie
 from gaia_site.account.logins import is_known_login
 from gaia_site.api.hot import Application, Receive, Scope, Send
 from gaia_site.database.background import BEFORE_WAITING
-from gaia_site.keys import has_good_token, has_known_key
+from gaia_site.keys import has_good_token, known_key
+from gaia_site.models import Scope as KeyScope
 from gaia_site.problems import Problem
 from gaia_site.telemetry import REQUESTS_SHED, REQUESTS_WAITING
 
@@ -246,19 +247,21 @@ def _shed(area: str) -> Problem:
 def area_of(path: str) -> str:
     """Return the area that a path belongs to. See `AREAS`."""
     first = path[1:].partition("/")[0]
+    if first == "mcp":
+        return "api"
     return first if first in AREAS else "portal"
 
 
 def credential_kind(scope: Scope, *, accepts_keys: bool) -> str:
-    """Return the kind of known-good credential in the request ("key", "token" or "login"), or "" for none.
+    """Return the kind of known-good credential in the request: "agent", "key", "token", "login", or "" for none.
 
-    Each kind has its own gate per area, which requests with invented credentials cannot fill. This makes no
-    query and grants no access.
+    Each kind has its own gate per area, which requests with invented credentials cannot fill. Agents' keys are
+    set apart because an app's key may be in a page for anybody to copy. This makes no query and grants no access.
     """
     headers = dict(scope["headers"])
     if accepts_keys and (authorization := headers.get(b"authorization", b"").decode("latin-1")):
-        if has_known_key(authorization):
-            return "key"
+        if caller := known_key(authorization):
+            return "agent" if caller.has_any(KeyScope.AGENT) else "key"
         return "token" if has_good_token(authorization) else ""
     cookies = parse_cookie(headers.get(b"cookie", b"").decode("latin-1"))
     is_login = is_known_login(cookies.get(settings.SESSION_COOKIE_NAME, ""))

@@ -9,7 +9,7 @@ from collections.abc import Hashable
 from functools import cached_property, partial
 from typing import Any
 
-from gaia_site.api.bodies import LIMIT_BYTES, PUPIL_LIMIT_BYTES
+from gaia_site.api.bodies import LIMIT_BYTES, PUPIL_LIMIT_BYTES, is_gzip, too_large
 from gaia_site.api.byte_budget import ByteBudget
 from gaia_site.api.hot import Application, Receive, Scope, Send
 from gaia_site.keys import basic_or_bearer
@@ -20,7 +20,9 @@ from gaia_site.web.admission import area_of, credential_kind
 BUDGET_BYTES = 32 * 1024 * 1024
 """The limit for each kind of credential. A decoded body takes many times its size."""
 FREE_BYTES = PUPIL_LIMIT_BYTES
-"""A body up to this size is not counted, so heartbeats and pupils' pages are never refused here."""
+"""A body up to this size is not counted, so pupils' pages are never refused here."""
+HEARTBEATS = "/api/v1/heartbeats"
+"""A fleet's batch of heartbeats may be large. It may use the reserve, or uploads could make the leases expire."""
 
 
 class LargeBodies:
@@ -66,7 +68,7 @@ class _CountedBody:
     def _decompressed_bytes(self) -> int:
         """Return the size of the whole body. Gzip ends with it (RFC 1952, ISIZE), and zlib rejects a false one."""
         for name, value in self._scope["headers"]:
-            if name == b"content-encoding" and b"gzip" in value.lower():
+            if name == b"content-encoding" and is_gzip(value.decode("latin-1")):
                 return max(self._received_bytes, int.from_bytes(self._last_bytes, "little"))
         return self._received_bytes
 
@@ -74,8 +76,13 @@ class _CountedBody:
         size_bytes = min(size_bytes, LIMIT_BYTES)  # a larger body is about to be rejected for that
         if size_bytes <= max(FREE_BYTES, self._held_bytes):
             return
+        if (
+            self._scope["method"] == "GET"
+        ):  # no view reads its body, and an event stream would hold it for an hour
+            raise too_large(limit=f"{FREE_BYTES // 1024} KiB")
         budget, sender = self._account
-        if not budget.take(size_bytes - self._held_bytes, sender):
+        is_heartbeat = self._scope["path"].removesuffix("/") == HEARTBEATS
+        if not budget.take(size_bytes - self._held_bytes, sender, may_use_reserve=is_heartbeat):
             REQUESTS_SHED.labels(area_of(self._scope["path"])).inc()
             detail = "Too many large requests are in progress. This one was not processed. Try again."
             raise Problem("overloaded", detail, retry_after_s=2)
@@ -85,7 +92,7 @@ class _CountedBody:
     def _account(self) -> tuple[ByteBudget, Hashable]:
         """The budget, and the sender in it: a known key or token, or else the client's address."""
         kind = credential_kind(self._scope, accepts_keys=True)
-        if kind in ("key", "token"):
+        if kind in ("agent", "key", "token"):
             authorization = dict(self._scope["headers"])[b"authorization"].decode("latin-1")
             return self._budgets[kind], basic_or_bearer(authorization)
         return self._budgets[kind], (self._scope.get("client") or ("",))[0]

@@ -15,6 +15,7 @@ from twisted.internet import reactor
 from uvicorn import Config
 from uvicorn.server import ServerState
 
+from gaia_site.api.bodies import LIMIT_BYTES
 from gaia_site.web.frames import SocketProtocol, SocketTransport
 from gaia_site.web.http import Http
 
@@ -130,10 +131,18 @@ class WebServer(server.Server):
 
 
 class _Request(http_protocol.WebRequest):
-    """A request under plain daphne that leaves form parsing to Django."""
+    """A request under plain daphne that leaves form parsing to Django, and keeps no more than a body may have."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs, parsePOSTFormSubmission=False)
+
+    def handleContentChunk(self, data: bytes) -> None:  # noqa: N802  Twisted's name
+        """Keep the body up to just over the limit, which is enough for the application to reject it.
+
+        daphne starts the application only after the last byte, and puts all it has kept into memory.
+        """
+        if self.content.tell() <= LIMIT_BYTES:
+            super().handleContentChunk(data)
 
 
 class _Factory(http_protocol.HTTPFactory):

@@ -299,7 +299,7 @@ def test_sweep_evicts_only_the_key_that_another_process_ended(owner, end, django
     with django_assert_num_queries(1):
         lookup.sweep_cache()
 
-    assert [keys.has_known_key(f"Bearer {secret}") for secret in (ended, kept)] == [False, True]
+    assert [bool(keys.known_key(f"Bearer {secret}")) for secret in (ended, kept)] == [False, True]
 
 
 def test_sweep_makes_no_query_once_every_key_is_past_the_stale_limit(
@@ -374,18 +374,18 @@ def test_invented_keys_do_not_evict_valid_keys_from_the_cache(owner, monkeypatch
         refused(f"gaia_{4:012}_x")
 
 
-def test_has_known_key_is_true_from_first_use_until_the_key_is_refused(owner, monkeypatch):
+def test_key_is_known_from_first_use_until_the_key_is_refused(owner, monkeypatch):
     monkeypatch.setattr(lookup, "CACHE_S", 0.0)
     key, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
-    known = [keys.has_known_key(f"Bearer {secret}")]
+    known = [bool(keys.known_key(f"Bearer {secret}"))]
 
     token, _ = issue_session_token(principal_of(secret), student_id="s", app_name="maths", ttl_s=60)
-    known += [keys.has_known_key(f"Bearer {shown}") for shown in (secret, secret + "x", token, "")]
+    known += [bool(keys.known_key(f"Bearer {shown}")) for shown in (secret, secret + "x", token, "")]
     ApiKey.objects.filter(pk=key.pk).update(revoked_at=timezone.now())
     refused(secret)
 
     assert known == [False, True, False, False, False]
-    assert not keys.has_known_key(f"Bearer {secret}")
+    assert not keys.known_key(f"Bearer {secret}")
 
 
 def test_revoking_one_key_leaves_other_keys_cached(owner):
@@ -395,7 +395,7 @@ def test_revoking_one_key_leaves_other_keys_cached(owner):
 
     revoke_key(leaked)
 
-    assert [keys.has_known_key(f"Bearer {secret}") for secret in (its, another)] == [False, True]
+    assert [bool(keys.known_key(f"Bearer {secret}")) for secret in (its, another)] == [False, True]
 
 
 def test_create_api_key_prints_a_working_key(owner, capsys):

@@ -27,16 +27,25 @@ class Site:
         while True:
             await receive()
 
-    async def admits(self, *parts: bytes, address: str = "a", is_whole: bool = True, **headers: str) -> bool:
+    async def admits(
+        self,
+        *parts: bytes,
+        address: str = "a",
+        is_whole: bool = True,
+        request: str = "POST /mcp",
+        refusal: str = "overloaded",
+        **headers: str,
+    ) -> bool:
         messages = asyncio.Queue()
         for number, part in enumerate(parts, 1):
             more = number < len(parts) or not is_whole
             messages.put_nowait({"type": "http.request", "body": part, "more_body": more})
         named = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
-        scope = {"path": "/mcp", "headers": named, "client": (address, 1)}
+        method, path = request.split()
+        scope = {"method": method, "path": path, "headers": named, "client": (address, 1)}
         self.calls.append(call := asyncio.create_task(self._application(scope, messages.get, None)))
         await asyncio.sleep(0)
-        assert not call.done() or call.exception().slug == "overloaded"
+        assert not call.done() or call.exception().slug == refusal
         return not call.done()
 
     async def end_all(self) -> None:
@@ -91,12 +100,39 @@ def test_gzipped_body_that_understates_its_size_is_rejected():
         inflate(gzip.compress(LARGE)[:-4] + (1).to_bytes(4, "little"), "gzip")
 
 
-@pytest.fixture
-def secret(admin_user) -> str:
+@pytest.mark.parametrize(("body", "encoding"), [(LARGE, ""), (b"\xff" * 4, "gzip")], ids=["plain", "gzip"])
+async def test_event_stream_cannot_hold_a_large_body(site, body, encoding):
+    stream = {"request": "GET /api/v1/events", "refusal": "payload-too-large"}
+
+    assert not await site.admits(body, content_encoding=encoding, **stream)
+
+
+def known_secret(owner, scope: str) -> str:
     """Return the secret of a key that this process has checked before."""
-    _, secret = issue_key(name="page", owner=admin_user, scopes=["metrics:write"])
+    _, secret = issue_key(name=scope, owner=owner, scopes=[scope])
     principal_of(secret)
     return secret
+
+
+@pytest.fixture
+def secret(admin_user) -> str:
+    return known_secret(admin_user, "metrics:write")
+
+
+@pytest.fixture
+def bearers(admin_user) -> dict[str, list[str]]:
+    scopes = ("metrics:write", "agent")
+    return {one: [f"Bearer {known_secret(admin_user, one)}" for _ in range(2)] for one in scopes}
+
+
+async def test_apps_leave_room_for_agents_and_agents_for_their_heartbeats(site, bearers):
+    for first, second in bearers.values():
+        admitted = [await site.admits(LARGE, authorization=one) for one in [first] * 3 + [second] * 2]
+
+        assert admitted == [True] * 4 + [False]
+
+    beat = {"request": "POST /api/v1/heartbeats", "authorization": bearers["agent"][0]}
+    assert [await site.admits(LARGE, **beat) for _ in range(3)] == [True, True, False]
 
 
 async def test_known_key_has_its_own_budget_and_is_one_sender_however_it_is_written(site, secret):
