@@ -131,6 +131,7 @@ class SocketProtocol(ws_protocol.WebSocketProtocol):
     autobahn's `sendClose` raises for 1013, which would leave the socket open but unresponsive.
     """
 
+    maxMessagePayloadSize = 0  # noqa: N815  No limit, since autobahn would apply daphne's to our messages too.
     _frames = 0
     _counted_until_s = 0.0
 
@@ -159,7 +160,7 @@ class SocketProtocol(ws_protocol.WebSocketProtocol):
             self.dropConnection(abort=True)
 
     def onMessageFrameBegin(self, length: int) -> None:  # noqa: N802
-        """Close with 1009 on a message that is too large. autobahn's own limit would apply to our messages too."""
+        """Close with 1009 on a message that is too large."""
         super().onMessageFrameBegin(length)
         if self.message_data_total_length > MESSAGE_BYTES_MAX and not self.failedByMe:
             self._fail_connection(self.CLOSE_STATUS_CODE_MESSAGE_TOO_BIG, "message too large")

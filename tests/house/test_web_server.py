@@ -123,6 +123,8 @@ SERVER = """
             scope["send_texts"](tuple(b"x" * int(size) for size in scope["query_string"].split(b",")))
             await send({"type": "websocket.close"})
             scope["send_texts"]((b"too late",))
+        if scope["path"] == "/large":
+            await send({"type": "websocket.send", "text": "x" * 2**21})
         if scope["path"] == "/deaf":
             while protocol.state == protocol.STATE_OPEN:
                 await asyncio.sleep(0.01)
@@ -581,6 +583,13 @@ async def test_oversized_websocket_message_closes_with_1009(port: int) -> None:
         assert link.close_code == 1009
 
     eventually(lambda: steps() == 1, "the application to be told", 10)
+
+
+async def test_message_to_a_client_may_be_larger_than_daphne_allows(port: int) -> None:
+    async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{port}/large") as link:
+        await link.receive_str(timeout=5)
+
+        assert len(await link.receive_str(timeout=5)) == 2**21
 
 
 async def test_messages_that_the_application_does_not_read_are_not_all_kept(port: int) -> None:
