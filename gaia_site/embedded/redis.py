@@ -1,6 +1,6 @@
 """An embedded Redis: its configuration, command line, readiness check and orphan cleanup."""
 
-import os
+import shutil
 import signal
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,15 +14,14 @@ from gaia_site.embedded.binaries import EmbeddedServerError
 
 STOP_SIGNAL = signal.SIGTERM
 _PROBE_TIMEOUT_S = 2.0
-_READ_BYTES = 65_536
 
 
 @dataclass(frozen=True, slots=True)
 class RedisServer:
-    """Redis on a Unix socket in `sockets`, with its append-only file in `account.folder/redis`.
+    """Redis on a Unix socket in `sockets`, with its configuration in `account.folder/redis`.
 
-    Redis does not lock its data: a second server would take over the socket, and both would write to the same
-    file. The caller must therefore hold a lock for as long as the server runs.
+    It saves nothing. Whatever it loses is recovered from PostgreSQL, and a file would keep the metrics of erased
+    students. A second server would take over the socket, so the caller must hold a lock while this one runs.
     """
 
     account: Account
@@ -53,10 +52,10 @@ class RedisServer:
         return self.data / "redis.pid"
 
     def prepare(self) -> None:
-        """Create the folder, repair append-only files after a power cut, and rewrite the configuration."""
+        """Create the folder, delete the data that earlier versions saved, and rewrite the configuration."""
         owned_folder(self.data, self.account.identity)
-        for path in self.data.rglob("*.aof"):
-            _cut_zeros_at_end(path)
+        (self.data / "appendonly.aof").unlink(missing_ok=True)  # before Redis 7
+        shutil.rmtree(self.data / "appendonlydir", ignore_errors=True)
         lines = [
             "port 0",
             f"unixsocket {_quoted(self.socket)}",
@@ -64,9 +63,6 @@ class RedisServer:
             "daemonize no",
             f"pidfile {_quoted(self._pid_file)}",
             f"dir {_quoted(self.data)}",
-            "appendonly yes",
-            "aof-use-rdb-preamble no",  # an older Redis cannot read a newer one's preamble
-            "appendfsync everysec",
             'save ""',
             "maxmemory 512mb",
             "maxmemory-policy noeviction",  # any other policy may silently drop a stream or a consumer group
@@ -99,7 +95,7 @@ class RedisServer:
         return pid
 
     def answers(self) -> bool:
-        """Return whether the server has loaded its data and accepts commands."""
+        """Return whether the server accepts commands."""
         client = redis.Redis(
             unix_socket_path=str(self.socket),
             socket_timeout=_PROBE_TIMEOUT_S,
@@ -112,24 +108,6 @@ class RedisServer:
             return False
         finally:
             client.close()
-
-
-def _cut_zeros_at_end(path: Path) -> None:
-    """Truncate the zero bytes at the end of an append-only file.
-
-    After a power cut, the file's size may have reached the disk without its content. Redis tolerates a
-    truncated last command, but refuses to start on zeros. No complete command ends with a zero byte, so none
-    is lost.
-    """
-    with path.open("r+b") as file:
-        size = end = file.seek(0, os.SEEK_END)
-        content = b""
-        while end and not content:
-            start = file.seek(max(0, end - _READ_BYTES))
-            content = file.read(end - start).rstrip(b"\0")
-            end = start + len(content)
-        if end < size:
-            file.truncate(end)
 
 
 def _quoted(path: Path) -> str:

@@ -55,14 +55,12 @@ def store_word(servers: Servers, word: str) -> None:
     with psycopg.connect(servers.postgres.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE IF NOT EXISTS words (word text)")
         connection.execute("INSERT INTO words VALUES (%s)", [word])
-    redis_client.from_url(servers.redis.url).rpush("words", word)
+    assert redis_client.from_url(servers.redis.url).ping()
 
 
-def stored_words(servers: Servers) -> tuple[list[str], list[str]]:
+def stored_words(servers: Servers) -> list[str]:
     with psycopg.connect(servers.postgres.url) as connection:
-        rows = [row[0] for row in connection.execute("SELECT word FROM words").fetchall()]
-    words = redis_client.from_url(servers.redis.url).lrange("words", 0, -1)
-    return rows, [word.decode() for word in words]
+        return [row[0] for row in connection.execute("SELECT word FROM words").fetchall()]
 
 
 def test_servers_keep_data_in_a_folder_with_spaces_and_quotes(
@@ -74,22 +72,22 @@ def test_servers_keep_data_in_a_folder_with_spaces_and_quotes(
 
     second = start_servers()
 
-    assert stored_words(second) == (["Ä"], ["Ä"])
+    assert stored_words(second) == ["Ä"]
 
 
-def test_redis_recovers_from_an_aof_with_a_zero_filled_tail(
-    start_servers: Callable[[], Servers],
-) -> None:
+@pytest.mark.parametrize("earlier_file", ["appendonly.aof", "appendonlydir/appendonly.aof.1.incr.aof"])
+def test_redis_leaves_no_data_on_disk(start_servers: Callable[[], Servers], earlier_file: str) -> None:
     first = start_servers()
-    store_word(first, "before")
     first.stop()
-    written = max(first.redis.data.rglob("*.aof"), key=lambda path: path.stat().st_size)
-    with written.open("ab") as file:
-        file.write(b"*3\r\n$5\r\nRPU" + bytes(200_000))
+    (first.redis.data / earlier_file).parent.mkdir(exist_ok=True)
+    (first.redis.data / earlier_file).write_text("ada-lovelace")
 
     second = start_servers()
+    redis_client.from_url(second.redis.url).set("pupil", "ada-lovelace")
+    second.stop()
 
-    assert stored_words(second) == (["before"], ["before"])
+    files = [path for path in second.redis.data.rglob("*") if path.is_file()]
+    assert [path.name for path in files if b"ada-lovelace" in path.read_bytes()] == []
 
 
 def test_servers_run_with_durable_settings_and_postgres_without_tcp(
@@ -111,7 +109,6 @@ def test_servers_run_with_durable_settings_and_postgres_without_tcp(
     broker = redis_client.from_url(servers.redis.url)
 
     assert found == [("on",), ("on",), ("on",), ("on",), ("",)]
-    assert broker.config_get("appendonly")["appendonly"] == "yes"
     assert broker.config_get("maxmemory-policy")["maxmemory-policy"] == "noeviction"
 
 
@@ -150,7 +147,7 @@ def test_servers_exit_with_their_killed_parent_and_keep_their_data(
         parent.kill()
     eventually(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
 
-    assert stored_words(start_servers()) == (["before"], ["before"])
+    assert stored_words(start_servers()) == ["before"]
 
 
 def test_data_survives_kill_9_of_both_servers(folder: Path, start_servers: Callable[[], Servers]) -> None:
@@ -164,7 +161,7 @@ def test_data_survives_kill_9_of_both_servers(folder: Path, start_servers: Calla
     eventually(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
     servers_in(folder).postgres.end_orphan()
 
-    assert stored_words(start_servers()) == (["before"], ["before"])
+    assert stored_words(start_servers()) == ["before"]
 
 
 def test_orphaned_servers_are_stopped_before_a_new_start(
@@ -179,7 +176,7 @@ def test_orphaned_servers_are_stopped_before_a_new_start(
 
     assert ended == set(pids)
     left_behind.stop()
-    assert stored_words(start_servers()) == (["before"], ["before"])
+    assert stored_words(start_servers()) == ["before"]
 
 
 def test_orphaned_servers_are_stopped_even_if_the_clock_was_set_since_their_start(
@@ -288,7 +285,7 @@ def test_root_uses_a_user_namespace_if_a_parent_folder_is_private(
     try:
         store_word(servers, "inside")
         assert servers.postgres.account.identity.prefix[0] == "unshare"
-        assert stored_words(servers) == (["inside"], ["inside"])
+        assert stored_words(servers) == ["inside"]
         assert oct(folder.stat().st_mode & 0o777) == "0o700", "rights above our folder were changed"
     finally:
         servers.stop()
@@ -459,7 +456,7 @@ def test_data_path_too_long_for_a_socket_moves_the_sockets_to_tmp(deep_folder: P
     try:
         store_word(servers, "deep")
         assert servers.postgres.sockets.parent == Path("/tmp")
-        assert stored_words(servers) == (["deep"], ["deep"])
+        assert stored_words(servers) == ["deep"]
     finally:
         servers.stop()
         shutil.rmtree(servers.postgres.sockets)
@@ -536,7 +533,7 @@ def test_postgres_data_survives_switching_between_wheel_and_distribution_builds(
         monkeypatch.setattr(accounts, "find_binaries", build)
         servers = start_servers()
         store_word(servers, word)
-        in_postgres, _ = stored_words(servers)
+        in_postgres = stored_words(servers)
         servers.stop()
 
     assert in_postgres == list(builds)
