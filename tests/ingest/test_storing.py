@@ -30,6 +30,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.querysets import moment_of
+from usability.services.pupil_data import erase_pupil
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -457,6 +458,20 @@ async def test_roster_refresh_evicts_students_who_have_stopped_sending(ingest: I
         await ingest._read_roster()
 
     assert ingest._roster.unknown({"ada": "maths", "ben": "maths"}) == {"ben": "maths"}
+
+
+@pytest.mark.parametrize("sends_again", [False, True])
+async def test_erased_student_gets_a_row_again_only_with_a_metric_from_after_the_erasure(
+    ingest: Ingest, sends_again: bool
+) -> None:
+    await send_batch(ingest, metric(student_id="ada"))
+    await sync_to_async(lambda: list(erase_pupil("ada", who=None)))()
+    if sends_again:
+        await send_batch(ingest, metric(student_id="ada"))
+
+    await ingest._read_roster()
+
+    assert await Student.objects.acount() == len(await rows()) == sends_again
 
 
 async def test_help_request_of_a_just_moved_student_goes_to_the_new_class(ingest: Ingest) -> None:

@@ -280,18 +280,15 @@ class Ingest:
         self._own_types_read_s = began_s
 
     async def _read_roster(self) -> None:
-        """Refresh the roster cache for the students who sent since the last refresh, and evict the others.
-
-        This creates no `Student` rows, so an erased student stays erased until their app sends again.
-        """
+        """Refresh the roster cache for the students who sent since the last refresh, and evict the others."""
         began_s = time.monotonic()
         sent, self._sent = self._sent, set()
         try:
-            self._roster = roster.Roster(await in_database_urgent(roster.places_of, sent))
+            places = await in_database_urgent(roster.renew, sent, make_rows=_make_rows_unless_locked)
         except BaseException:
             self._sent |= sent
             raise
-        self._roster_read_s = began_s
+        self._roster, self._roster_read_s = roster.Roster(places), began_s
         self._encoder.forget()
 
     def _encode_batch(self, request: HotRequest, decoded: Decoded, call: IdempotentCall | None) -> Batch:

@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from gaia_site.database.plans import without_prepared_statements
 from usability.models import App, Student
+from usability.querysets import OLDEST_THAT_COUNTS
 
 CACHE_LIMIT = 200_000
 # The conditions are those of `Enrollment.objects.current()` and `.lessons()`. Every help request waits for this
@@ -30,6 +31,11 @@ SELECT student_id, classroom_id::text, app_names::text FROM (
   ) AS lesson ON true
   WHERE e.student_id = ANY(%(students)s) AND e.ended_on IS NULL AND NOT c.is_archived
 ) AS ranked WHERE rank = 1 ORDER BY created_at DESC, id DESC
+"""
+_APPS_OF = """
+SELECT student, app_name FROM unnest(%s::text[]) AS student, LATERAL (
+  SELECT app_name FROM usability_metrics WHERE student_id = student AND "timestamp" >= %s LIMIT 1
+) AS recent
 """
 
 
@@ -109,6 +115,24 @@ def look_up(
     if missing:
         make_rows(missing)
     return found | dict.fromkeys(missing, ())
+
+
+def renew(
+    student_ids: Collection[str], *, make_rows: Callable[[Mapping[str, str]], object]
+) -> dict[str, tuple[Place, ...]]:
+    """Return `places_of` students who were cached, and create the rows of those who have only recent metrics.
+
+    Erasure deletes the metrics before the row. So these were stored afterwards, while the student was still cached,
+    and without a row no admin could find them.
+    """
+    found = places_of(student_ids)
+    if missing := [student_id for student_id in student_ids if student_id not in found]:
+        with connection.cursor() as cursor:
+            cursor.execute(_APPS_OF, [missing, timezone.now() - OLDEST_THAT_COUNTS])
+            apps = dict(cursor.fetchall())
+        if apps:
+            make_rows(apps)
+    return found
 
 
 def types_by_app() -> dict[str, frozenset[str]]:
