@@ -2,6 +2,7 @@
 
 import random
 import sys
+from functools import partial
 from itertools import product
 from unittest.mock import Mock
 
@@ -871,7 +872,7 @@ def test_app_health_signal_is_passed_on_and_rating_only_joins_an_open_episode(mo
     assert [finding.detector for finding in joined[0].episode.findings] == ["error_streak", "extra"]
     assert health[0].family == SignalFamily.APP_HEALTH
     assert alone == []
-    room = classroom._Room(state, frozenset(), DEFAULT, {}, classroom.Controls())
+    room = classroom._Room(state, frozenset(), DEFAULT, {}, classroom.Controls(), must_pause=lambda _: False)
     room.alerting.emit(state.desks["pupil-1", "maths"].unpacked(), health)
     assert [type(each) for each in room.draft.decisions] == [AppHealth]
 
@@ -1178,6 +1179,51 @@ def test_snapshot_round_trip_before_each_step_does_not_change_the_fold(seed, lat
 
         assert again == decisions
         assert kept(saved) == kept(state)
+
+
+TWO_MAKE_A_CARD = from_dict({"class_stuck": {"minimum": 2}, "episodes": {"lull_minimum": 2}})
+
+
+@pytest.mark.no_cover
+@settings(max_examples=40)
+@given(SEEDS, st.sampled_from([1, 5_000, 90_000]), st.sampled_from([DEFAULT, TWO_MAKE_A_CARD]))
+def test_pausing_anywhere_does_not_change_the_fold(seed, batch_ms, profile):
+    rng = random.Random(seed)
+    lesson = [
+        msgspec.structs.replace(each, received_ms=each.at_ms + -each.at_ms % batch_ms)
+        for each in coming_and_going(rng)
+    ]
+    whole_state, whole = classroom.rebuild("room-1", lesson, now_ms=END_MS, profile=profile)
+
+    step = partial(classroom.step, profile=profile, must_pause=lambda _: rng.random() < 0.7)
+    state, decisions = step(classroom.start("room-1"), lesson, now_ms=END_MS)
+    while state.unfinished:
+        if rng.random() < 0.2:
+            state = classroom.decode(classroom.encode(state))
+        state, more = step(state, [], now_ms=0)
+        decisions += more
+
+    assert decisions == whole
+    assert comparable(state) == comparable(whole_state)
+
+
+@pytest.mark.parametrize("metric_type", ["answer", "help_request"])
+def test_step_can_pause_within_one_batch_of_one_student(metric_type):
+    pupil = Pupil()
+    for number in range(50):
+        pupil.does(10 + number, metric_type, number % 2 if metric_type == "help_request" else 0)
+    batch = [msgspec.structs.replace(each, received_ms=START_MS + 60_000) for each in observed(pupil)]
+    step = partial(classroom.step, now_ms=START_MS + 61_000, must_pause=lambda decisions: decisions >= 3)
+
+    state, decisions = step(classroom.start("room-1"), batch)
+    counts = [len(decisions)]
+    while state.unfinished:
+        assert classroom.next_due_ms(state) <= state.clock_ms
+        state, decisions = step(state, [])
+        counts.append(len(decisions))
+
+    assert max(counts) <= 5  # one answer can decide about three families
+    assert len(counts) > 5
 
 
 WITHOUT_SUCCESS = st.sampled_from(

@@ -342,7 +342,6 @@ def test_manually_recorded_event_is_explained_too(lesson, alice, raised):
 
 def test_row_limit_keeps_the_newest_rows_and_reports_the_truncation(lesson, alice, monkeypatch):
     monkeypatch.setattr(explaining, "ROWS_LIMIT", 4)
-    monkeypatch.setattr(explaining, "SLICE_ROWS", 3)
     streak(lesson)
 
     found = in_class(lesson, 60, who=alice)
@@ -356,15 +355,6 @@ def test_rows_that_just_fit_the_limit_are_not_reported_as_truncated(lesson, alic
     streak(lesson)
 
     assert in_class(lesson, 60, who=alice).not_known == ("pauses",)
-
-
-def test_explanation_does_not_depend_on_the_slice_size(lesson, alice, monkeypatch):
-    for pupil in ("p0", "p1", "p2"):
-        streak(lesson, pupil, marks="--+---+--")
-    whole = in_class(lesson, 90, who=alice)
-    monkeypatch.setattr(explaining, "SLICE_ROWS", 1)
-
-    assert in_class(lesson, 90, who=alice) == whole
 
 
 def test_explanation_over_its_time_limit_is_refused_as_overloaded(lesson, alice, monkeypatch):

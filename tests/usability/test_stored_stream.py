@@ -7,6 +7,7 @@ import datetime as dt
 import itertools
 import threading
 import uuid
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
@@ -523,6 +524,23 @@ def test_flood_is_capped_without_dropping_help_requests_classmates_or_later_rows
 
     assert ids(found) > {row.id for row in beside + after}
     assert len(found) == 10 + len(beside + after)
+
+
+def test_help_button_in_a_loop_is_capped_long_before_other_metrics(own_redis, lesson):
+    clock = Clock(lesson.at(30))
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
+    kept(
+        [
+            lesson.does(25 + n / 100, "p1", kind, n % 2)
+            for n in range(150)
+            for kind in ("help_request", "answer")
+        ]
+    )
+
+    found = stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
+
+    assert Counter(row.metric_type for row in found) == {"help_request": 120, "answer": 150}
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from usability.models import (
 )
 from usability.policies import to_ms
 from usability.stream_partition import partition_of_classroom
-from usability.worker import checkpoints, intake, limits
+from usability.worker import checkpoints, intake, limits, ownership
 from usability.worker import loop as worker_module
 from usability.worker import room as room_module
 from usability.worker.hands import raised_hands
@@ -97,7 +97,7 @@ def test_slice_takes_the_earliest_rows_and_never_splits_a_millisecond(room):
     *earlier, last = stored_rows.rows_with_ids(row_ids, at_oldest=lesson.begin)
     worker.rooms[room.pk].waiting = [last, *earlier]
 
-    result = room_module.fold_slice(worker.rooms[room.pk], last.received_ms, max_rows=2)
+    result = room_module.fold_slice(worker.rooms[room.pk], last.received_ms, 2, lambda _: False)
 
     assert result.waiting == [last]
 
@@ -268,6 +268,83 @@ def test_flooded_class_does_not_delay_other_classes(room, other_room, monkeypatc
     assert flooded.waiting == []
 
 
+def wrong_in_one_batch(lesson: Lesson, student_ids: list[str], count: int) -> None:
+    """Store `count` wrong answers of each student, all received at second 60."""
+    for student_id, number in itertools.product(student_ids, range(count)):
+        at_s = 10 + 48 * number / count
+        lesson.does(at_s, student_id, "answer", 0, delay_s=60 - at_s, item="8", skill="halves")
+    lesson.store()
+
+
+def decisions_by_step(worker, clock: Clock, monkeypatch, end: dt.datetime) -> list[int]:
+    """Step the worker until `end`, and return how many decisions each step wrote."""
+    write = Mock(wraps=worker_module.decisions.write)
+    monkeypatch.setattr(worker_module.decisions, "write", write)
+    run_until(worker, clock, end, step_s=0.25)
+    return [sum(map(len, call.args[0].values())) for call in write.call_args_list]
+
+
+def test_costly_batch_is_folded_over_several_steps_while_another_class_is_served(
+    room, other_room, monkeypatch
+):
+    lesson = Lesson(room, begin_of_lesson())
+    wrong_in_one_batch(lesson, ["p0", "p1", "p2", "p3"], 150)
+    other = Lesson(other_room, lesson.begin)
+    other.does(61, "q0", "help_request")
+    other.store()
+    clock = Clock(lesson.at(62))
+    worker = worker_at(clock)
+
+    worker.step()
+
+    assert worker.rooms[room.pk].state.unfinished
+    assert other_room.alerts.filter(alert_type="help").exists()
+    counts = decisions_by_step(worker, clock, monkeypatch, lesson.at(65))
+    assert 200 < max(counts) < 260 < sum(counts)
+    assert not worker.rooms[room.pk].is_behind
+
+
+def test_many_costly_classes_share_the_time_of_one_step(room, monkeypatch):
+    monkeypatch.setattr(limits, "DECISION_S", 0.01)
+    begin = begin_of_lesson()
+    for number in range(20):
+        wrong_in_one_batch(class_of_one(room.school, f"r{number}", begin), [f"r{number}"], 120)
+    clock = Clock(begin + dt.timedelta(seconds=62))
+
+    counts = decisions_by_step(worker_at(clock), clock, monkeypatch, clock.now + dt.timedelta(seconds=3))
+
+    assert max(counts) * limits.DECISION_S < ownership.LEASE.total_seconds() - ownership.RENEW_EVERY_S
+    assert sum(counts) > 20 * 35
+
+
+@pytest.mark.parametrize("is_saved", [True, False], ids=["handed over", "killed"])
+@pytest.mark.parametrize("steps", [3, 12, 45, 70])
+def test_successor_of_a_worker_that_paused_a_fold_reaches_the_same_events(room, monkeypatch, steps, is_saved):
+    lesson = two_strugglers(room)
+    wrong_in_one_batch(lesson, ["p0", "p3"], 8)
+    clock = Clock(lesson.at(200))
+    run_until(worker := worker_at(clock), clock, lesson.at(230))
+    expected = told()
+    begin_again(worker)
+    monkeypatch.setattr(limits, "ROOM_S", 0)  # which pauses after everything
+    clock = Clock(lesson.at(200))
+    worker = worker_at(clock)
+    for _ in range(steps):
+        clock.now += dt.timedelta(seconds=0.01)
+        worker.step()
+    assert worker.rooms[room.pk].state.unfinished
+
+    worker.stop() if is_saved else ownership.release(worker.name)
+    successor = worker_at(clock, "w2")
+    successor.step()
+    while successor.rooms[room.pk].is_behind:
+        successor.step()
+    monkeypatch.undo()
+    run_until(successor, clock, lesson.at(230), step_s=(lesson.at(230) - clock.now).total_seconds())
+
+    assert told() == expected
+
+
 def busy_class(school, student_id: str, begin: dt.datetime) -> Lesson:
     """Return a lesson of a new class with one student and a thousand metrics that are not stored yet."""
     lesson = class_of_one(school, student_id, begin)
@@ -286,9 +363,10 @@ def fold_slowly(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[uuid.UUID
     fold, slices = worker_module.room_fold.step, []
 
     def slowly(state, *args, **kwargs):
-        clock.now += dt.timedelta(seconds=3 * limits.TURNS_S)
+        result = fold(state, *args, **kwargs)
+        clock.now += dt.timedelta(seconds=3 * limits.TURNS_S)  # afterwards, so that the fold is not paused
         slices.append(uuid.UUID(state.classroom_id))
-        return fold(state, *args, **kwargs)
+        return result
 
     monkeypatch.setattr(limits, "STEP_ROWS", 1)
     monkeypatch.setattr(limits, "FEW_ROWS", 10)

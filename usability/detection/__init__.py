@@ -22,6 +22,7 @@ A worker uses it like this:
         roster=frozenset(),  # ids of enrolled students (others count for no class card and spend no budget)
         profile=Profile(),   # the classroom's profile; app_profiles={app: Profile} overrides it per app
         controls=Controls(), # class pause, snoozes, dismissals, UTC offset for quiet hours
+        must_pause=callback, # to bound the step's time; the next step continues where it paused
     )
 
 Call `step` every 250 ms, even without observations, so that timers fire. It returns these decisions in order:

@@ -9,11 +9,14 @@ in `runs`. This module drives those parts, and exports what a caller needs of th
 time it was due. Decisions therefore depend only on the observations and their receipt times, not on how they
 were divided into steps, and `rebuild` reproduces the state from stored rows. A worker that lags behind its
 stream passes the receipt time of the last entry it has read as `now_ms`.
+
+The cost of a step cannot be told from its observations: one batch or one timer can set off seconds of work. A caller
+can therefore have a step *pause* after any observation or desk, and the next step continues exactly there.
 """
 
 import math
 from binascii import crc_hqx
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from operator import attrgetter
 
@@ -48,7 +51,15 @@ from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, learned
 from usability.detection.signals import Signal
 from usability.detection.snapshot import decode, encode
-from usability.detection.state import FIRST_KEY, ClassroomState, Draft, add_desk, is_in_class
+from usability.detection.state import (
+    FIRST_KEY,
+    ClassroomState,
+    Draft,
+    Unfinished,
+    Visit,
+    add_desk,
+    is_in_class,
+)
 from usability.detection.student import StudentState
 
 __all__ = [
@@ -64,6 +75,7 @@ __all__ = [
     "EpisodeOpened",
     "EpisodeUpdated",
     "LeftOut",
+    "MustPause",
     "Recovered",
     "decode",
     "encode",
@@ -77,6 +89,9 @@ __all__ = [
 APPS_A_PUPIL = 32  # bounded because each activity is passed on to all of the student's desks
 # Per class, keeping the most recently used. An app may put its build number in its name.
 APPS_WITH_NORMS = 64
+
+type MustPause = Callable[[int], bool]
+"""A callback that is given the number of a step's decisions so far, and returns whether it must pause."""
 
 
 def start(classroom_id: str) -> ClassroomState:
@@ -93,19 +108,33 @@ def step(
     profile: Profile = DEFAULT,
     app_profiles: Mapping[str, Profile] | None = None,
     controls: Controls | None = None,
+    must_pause: MustPause = lambda _: False,
 ) -> tuple[ClassroomState, list[Decision]]:
     """Fold `observations` and advance to `now_ms`. Return the new state and the decisions, in order.
 
     `profile` is the classroom's. `app_profiles` may override it for an app's detectors and episodes, but
     budget, quiet hours and class_stuck always come from `profile`. With an empty `roster`, every student
     counts as enrolled.
+
+    A step always makes some progress before it asks `must_pause`. If it pauses, the new state holds the rest as
+    `unfinished`, which the next step does first.
     """
-    room = _Room(state, roster, profile, app_profiles or {}, controls or Controls())
+    ordered, visit = sorted(observations, key=_receipt_order), None
+    if left := state.unfinished:
+        ordered, visit, now_ms = left.observations + ordered, left.visit, max(left.until_ms, now_ms)
+    room = _Room(state, roster, profile, app_profiles or {}, controls or Controls(), must_pause)
     room.close_outdated_inboxes()
-    for observation in sorted(observations, key=_receipt_order):
-        room.advance_to(observation.received_ms)
-        room.receive(observation)
-    room.advance_to(now_ms)
+    received = 0
+    try:
+        if visit:
+            room.catch_up(visit)
+        for observation in ordered:
+            room.advance_to(observation.received_ms)
+            received += 1
+            room.receive(observation)
+        room.advance_to(now_ms)
+    except _Paused as paused:
+        room.state.unfinished = Unfinished(room.draft.done_before, paused.visit, ordered[received:], now_ms)
     return room.draft.finish(), room.draft.decisions
 
 
@@ -132,10 +161,12 @@ def rebuild(
 
 
 def next_due_ms(state: ClassroomState) -> float:
-    """Return the clock time at which a desk is next due, or infinity.
+    """Return the clock time at which a desk is next due, or infinity. An unfinished step is always due.
 
     Before then, a `step` without observations only moves the clock, whatever its other arguments are.
     """
+    if state.unfinished:
+        return -math.inf
     return state.agenda[0][0] if state.agenda else math.inf
 
 
@@ -154,6 +185,13 @@ def open_episodes(state: ClassroomState) -> list[Episode]:
 
 # The order in which `step` receives observations.
 _receipt_order = attrgetter("received_ms", "at_ms", "id")
+
+
+class _Paused(Exception):
+    """The step has paused, in the middle of `visit` if there is one."""
+
+    def __init__(self, visit: Visit | None = None) -> None:
+        self.visit = visit
 
 
 class _Plans(dict[str, Plan]):
@@ -177,6 +215,7 @@ class _Room:
         profile: Profile,
         app_profiles: Mapping[str, Profile],
         controls: Controls,
+        must_pause: MustPause,
     ) -> None:
         self.draft = Draft(state)
         self.state = self.draft.state
@@ -184,6 +223,7 @@ class _Room:
         self.roster = roster
         self.profile = profile
         self.controls = controls
+        self.must_pause = must_pause
         self.plans = _Plans(profile, app_profiles)
         # Built on first use. After that, only the students in `draft.touched` are recomputed.
         self.classmates: dict[str, lull.Classmate] = {}
@@ -206,7 +246,7 @@ class _Room:
             due, key = first = state.agenda[0]
             if first > draft.done_before:
                 draft.done_before, state.clock_ms = first, due
-            self._catch_up(key, due)
+            self.catch_up(Visit(due, key, draft.peek_desk(key).student.topics_seen_ms))
         if clock_ms >= state.clock_ms:
             draft.done_before, state.clock_ms = (clock_ms + 1, FIRST_KEY), clock_ms
 
@@ -217,9 +257,16 @@ class _Room:
             self.state.late += 1
             return
         key = (observation.student_id, observation.app_name)
-        is_at_once = observation.metric_type in plan.at_once
-        if not is_at_once and self.draft.post(key, observation):
-            return
+        if observation.metric_type in plan.at_once or not self.draft.post(key, observation):
+            self._deliver(key, observation, plan)
+            self._pause_if_due()
+
+    def _pause_if_due(self, visit: Visit | None = None) -> None:
+        if self.must_pause(len(self.draft.decisions)):
+            raise _Paused(visit)
+
+    def _deliver(self, key: Key, observation: Observation, plan: Plan) -> None:
+        """Give a desk an observation that cannot wait in an inbox, and create the desk if it is new."""
         if known := self.state.desks.get(key):
             key = known.key
         elif self._free_desk_slot(observation.student_id):
@@ -234,7 +281,7 @@ class _Room:
             desk.seen_ms = observation.received_ms
         if observation.sdk:
             desk.is_page = True
-        if is_at_once:
+        if observation.metric_type in plan.at_once:
             self._receive_at_once(desk, observation, plan)
         if not ordering.buffer(desk, observation):
             self.state.late += 1
@@ -274,13 +321,15 @@ class _Room:
         else:
             self.alerting.emit(desk, outputs)
 
-    def _catch_up(self, key: Key, clock_ms: int) -> None:
-        """Advance one desk to `clock_ms`: fold what is ready, run its timers, and drop it if it has expired."""
+    def catch_up(self, visit: Visit) -> None:
+        """Advance a desk to the time it was due: fold what is ready, run its timers, and drop it if it has expired."""
+        key, clock_ms, topics_before = visit.key, visit.due_ms, visit.topics_before
         desk, plan = self.draft.edit_desk(key), self.plans[key[1]]
-        topics_before = desk.student.topics_seen_ms
         while desk.pending and ordering.settles_at(desk) <= clock_ms:
             if not self._fold_runs(key, desk, plan, clock_ms):
                 self._fold_next(desk, plan)
+            if desk.pending:
+                self._pause_if_due(visit)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
         if ordering.timers_at(desk) <= clock_ms or student.plan is not plan:
             outputs = self._run_timers(student, horizon_ms, plan)
@@ -296,6 +345,7 @@ class _Room:
             self.draft.open_inbox(key, desk, box)
         else:
             self.draft.schedule(key, desk)
+        self._pause_if_due()
 
     def _fold_runs(self, key: Key, desk: Desk, plan: Plan, clock_ms: int) -> bool:
         """Fold the counts at the head of the buffer together, if they are quiet. Return whether there were any."""

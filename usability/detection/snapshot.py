@@ -16,7 +16,7 @@ from usability.detection.policy import from_dict, to_dict
 from usability.detection.registry import DETECTORS
 from usability.detection.state import ClassroomState, add_desk
 
-FORMAT = 11  # snapshot format; snapshots in any other format are ignored
+FORMAT = 12  # snapshot format; snapshots in any other format are ignored
 _PHRASES_CRC = crc32(PHRASES.dict_content)
 
 

@@ -21,6 +21,28 @@ from usability.detection.practice import Norms
 FIRST_KEY: Key = ("", "")  # sorts before the key of every desk
 
 
+class Visit(msgspec.Struct, frozen=True):
+    """The work on a desk that is due: its place in the agenda, and its `topics_seen_ms` when that work began."""
+
+    due_ms: int
+    key: Key
+    topics_before: dict[int, int]
+
+
+class Unfinished(msgspec.Struct, frozen=True):
+    """What a step that was paused has left to do, in this order."""
+
+    done_before: tuple[int, Key]  # see `Draft`
+    visit: Visit | None
+    observations: list[Observation]
+    until_ms: int
+
+    @property
+    def last_ms(self) -> int:
+        """The latest time that the step will reach."""
+        return max(self.until_ms, self.observations[-1].received_ms) if self.observations else self.until_ms
+
+
 class ClassroomState(msgspec.Struct):
     """The fold's whole state for a classroom. `step` returns a new state and does not modify the old one."""
 
@@ -39,6 +61,7 @@ class ClassroomState(msgspec.Struct):
     late: int = 0  # count of observations skipped as late or duplicate
     norms: dict[str, Norms] = {}  # by app: skill difficulty, learned from students whose day is over
     item_times: ItemTimes = {}  # contains no student ids
+    unfinished: Unfinished | None = None
 
 
 def add_desk(state: ClassroomState, desk: PackedDesk, box: Inbox | None = None) -> Key:
@@ -70,7 +93,7 @@ class Draft:
     """
 
     def __init__(self, state: ClassroomState) -> None:
-        self.state = msgspec.structs.replace(state, inboxes=state.inboxes.copy())
+        self.state = msgspec.structs.replace(state, inboxes=state.inboxes.copy(), unfinished=None)
         self._earlier_agenda = state.agenda
         self.decisions: list[Decision] = []
         self.unpacked: dict[Key, Desk] = {}
@@ -79,7 +102,9 @@ class Draft:
         # The students whose desks have changed since the caller last reset this.
         self.touched: set[str] = set()
         # The place in the agenda before which all work is done. An inbox is folded up to here when it is read.
-        self.done_before: tuple[int, Key] = (state.clock_ms + 1, FIRST_KEY)
+        self.done_before = (
+            state.unfinished.done_before if state.unfinished else (state.clock_ms + 1, FIRST_KEY)
+        )
 
     def finish(self) -> ClassroomState:
         """Repack the changed desks and their inboxes, and return the new state."""

@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
-from itertools import batched, pairwise
+from itertools import pairwise
 from operator import attrgetter
 from typing import Any
 
@@ -53,7 +53,6 @@ from usability.storage import partitions
 # As far back as a worker replays when it has no checkpoint.
 LOOK_BACK = timedelta(hours=2)
 ROWS_LIMIT = 60_000
-SLICE_ROWS = 5_000
 CLASSES_LIMIT = 4
 # How many changes of the profiles a replay follows. Only a script would make more in two hours.
 CHANGES_LIMIT = 100
@@ -378,15 +377,11 @@ def _replay(
     room: Classroom, observations: list[Observation], phases: list[_Phase], at_ms: int
 ) -> ClassroomState:
     """Replay the observations and return the class's state at `at_ms`."""
-    began_s = time.monotonic()
+    ends_s = time.monotonic() + FOLD_LIMIT_S
     # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
     roster = phases[-1].policy.roster | {one.student_id for one in observations}
     state = fold.start(str(room.pk))
     for piece, now_ms, policy in _steps(observations, phases, at_ms):
-        if time.monotonic() - began_s > FOLD_LIMIT_S:
-            raise UsabilityError(
-                "overloaded", "The class's metrics could not be replayed in time; try again."
-            )
         state, _ = fold.step(
             state,
             piece,
@@ -395,25 +390,25 @@ def _replay(
             profile=policy.profile,
             app_profiles=policy.app_profiles,
             controls=policy.controls,
+            must_pause=lambda _: time.monotonic() > ends_s,
         )
+        if state.unfinished:
+            raise UsabilityError(
+                "overloaded", "The class's metrics could not be replayed in time; try again."
+            )
     return state
 
 
 def _steps(
     observations: list[Observation], phases: list[_Phase], at_ms: int
 ) -> Iterator[tuple[Sequence[Observation], int, RoomPolicy]]:
-    """Yield the observations, the time and the policy of each step of a replay up to `at_ms`.
-
-    A phase is sliced only so that the time limit can be checked in between. That does not affect the result.
-    """
+    """Yield the observations, the time and the policy of each step of a replay up to `at_ms`."""
     begun = [one for one in phases if one.since_ms <= at_ms]
     ends_ms = [*(one.since_ms - 1 for one in begun[1:]), at_ms]
     done = 0
     for phase, end_ms in zip(begun, ends_ms, strict=True):
         end = bisect_right(observations, end_ms, key=attrgetter("received_ms"))
-        for piece in batched(observations[done:end], SLICE_ROWS, strict=False):
-            yield piece, piece[-1].received_ms, phase.policy
-        yield (), end_ms, phase.policy
+        yield observations[done:end], end_ms, phase.policy
         done = end
 
 

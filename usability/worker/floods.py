@@ -11,6 +11,7 @@ from collections import defaultdict
 
 from prometheus_client import Counter
 
+from usability.detection.kinds import HELP_REQUEST
 from usability.ingest.rows import Series
 from usability.ingest.stream import StreamRow
 
@@ -20,6 +21,8 @@ log = logging.getLogger("gaia.detection")
 WINDOW_S = 60.0
 # For comparison, a page that reported every single mouse movement would send 3,600.
 ROWS_A_WINDOW = 10_000
+# No cooldown or budget holds back a request for help. A button in a loop would store an alert for every other row.
+HELP_ROWS_A_WINDOW = 120
 
 FLOODS = Counter(
     "gaia_detection_floods_total", "Times a pupil reached the per-minute limit for one metric type"
@@ -49,9 +52,10 @@ class FloodLimiter:
         # metric types.
         counts, student_id = self._counts[row.metric_type], sys.intern(row.student_id)
         count = counts[student_id] = counts.get(student_id, 0) + 1
-        if count == ROWS_A_WINDOW:
+        limit = HELP_ROWS_A_WINDOW if row.metric_type == HELP_REQUEST else ROWS_A_WINDOW
+        if count == limit:
             self.skipped.add((student_id, row.metric_type))
             FLOODS.inc()
             about = {"classroom": row.classroom, "app": row.app_name, "metric_type": row.metric_type}
             log.warning("flood_passed_over", extra=about)
-        return count <= ROWS_A_WINDOW
+        return count <= limit

@@ -1,4 +1,4 @@
-"""The bounds on a worker's rows: how many it reads at once, keeps waiting, and folds in one step."""
+"""The bounds on a worker's rows: how many it reads at once, keeps waiting, and folds in one step, and for how long."""
 
 # How many rows of a room are read at once. A room with fewer than FEW_ROWS to catch up on reads them when it
 # is set up. Otherwise it reads pages of PAGE_ROWS, and then the most recent seconds in one larger page.
@@ -14,6 +14,13 @@ SLICE_MIN = 100
 # The time budget per step for folding rooms that are behind, and again for reading their pages. New rows of
 # other rooms are delayed by this much.
 TURNS_S = 0.1
+# However few its rows, a room's fold is paused after ROOM_S, or once the step has taken STEP_S. The rooms that are
+# left then share LAST_ROOMS_S. With a second between renewals, all of that fits into a lease.
+ROOM_S = 0.25
+STEP_S = 1.25
+LAST_ROOMS_S = 0.5
+# What each decision counts towards those times, since it has yet to be written.
+DECISION_S = 0.001
 # Rooms that are behind split STEP_ROWS into at most this many slices. Every slice has a fixed cost, however
 # short it is: the state of the whole class is unpacked and packed again.
 TURNS_SHARING = 8

@@ -14,8 +14,9 @@ same decisions and writes those that are missing. Redis only reduces latency: wi
 table.
 
 No classroom can stall the others. A step folds a bounded slice of the waiting rows, shared among the rooms,
-so leases are renewed in time whatever the backlog. Rooms that keep up are folded in every step, and the
-others take turns in the remaining time, like sparse and heavy flows in RFC 8290, section 3. Among those,
+and pauses a fold that takes too long (usability.worker.step_time). So leases are renewed in time, whatever the
+backlog and whatever its rows cost. Rooms that keep up are folded in every step, and the others take turns in the
+remaining time, like sparse and heavy flows in RFC 8290, section 3. Among those,
 a room with a help request in its backlog goes first, because the fold cannot skip ahead to the request. A room
 that is far behind leaves the stream (usability.worker.intake). A flood from one student is skipped
 (usability.worker.floods), and if a detector fails on an observation, only that observation is dropped.
@@ -52,6 +53,7 @@ from usability.worker.hands import raised_hands
 from usability.worker.intake import Intake, waiting_count
 from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
 from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped_back, replay_after
+from usability.worker.step_time import StepTime
 from usability.worker.stored_stream import StoredStream
 
 if TYPE_CHECKING:
@@ -229,7 +231,7 @@ class Worker:
         self._catch_up(now)
         if self._stop_if_stalled():
             return True
-        is_behind = any(room.waiting for room in self._runnable_rooms())
+        is_behind = any(room.waiting or room.state.unfinished for room in self._runnable_rooms())
         # Read only when a fold is due. Earlier reads would each cost round trips, and their rows would just wait.
         if not self._folds.fires(0.0 if is_behind else STEP_EVERY_S):
             return False
@@ -425,7 +427,10 @@ class Worker:
             limits.SLICE_MIN, limits.STEP_ROWS // max(1, sum(1 for room in working if room.waiting))
         )
         slices = self._slices(_skip_idle(rooms, until_ms) if is_watermark_due else rooms, max_rows)
-        folded = [result for room, size in slices if (result := self._fold_room(room, until_ms, size))]
+        step_time = StepTime(self._monotonic_s, len(working))
+        folded = [
+            result for room, size in slices if (result := self._fold_room(room, until_ms, size, step_time))
+        ]
         folded = _with_reconciliation(folded)
         advancing = rooms if is_watermark_due else [result.room for result in folded if result.decisions]
         if partitions := {room.partition for room in advancing}:
@@ -508,10 +513,10 @@ class Worker:
         held_back = {number: self.held[number].watermark or from_ms(0) for number in loading}
         return held_back | {number: from_ms(min(of_rooms)) for number, of_rooms in clocks_ms.items()}
 
-    def _fold_room(self, room: Room, now_ms: int, max_rows: int) -> FoldResult | None:
+    def _fold_room(self, room: Room, now_ms: int, max_rows: int, step_time: StepTime) -> FoldResult | None:
         """Fold the room's next slice. If that raises, schedule the room to be rebuilt and return None."""
         try:
-            return fold_slice(room, now_ms, max_rows)
+            result = fold_slice(room, now_ms, max_rows, step_time.for_room())
         except Exception:
             BROKEN.inc()
             log.exception("room_broken", extra={"classroom": str(room.classroom_id)})
@@ -519,6 +524,8 @@ class Worker:
             del self.rooms[room.classroom_id]
             self._to_set_up[room.classroom_id] = self._monotonic_s() + BROKEN_BACKOFF_S
             return None
+        step_time.reserve_for(len(result.decisions))
+        return result
 
     def _changed_rooms(self) -> list[Room]:
         """Return the rooms that have changed since their checkpoint, or whose idle checkpoint is nearly due."""

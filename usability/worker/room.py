@@ -23,7 +23,7 @@ from usability.worker.stored_stream import DELIVERED_WITHIN
 if TYPE_CHECKING:
     from collections.abc import Buffer
 
-    from usability.detection.classroom import ClassroomState
+    from usability.detection.classroom import ClassroomState, MustPause
     from usability.worker.decisions import WritableDecision
 
 # The cap on the backoff of a room whose classroom row is locked. The room waits as long as the lock has
@@ -52,7 +52,7 @@ class Room:
     - `folded_ids`: the concatenated ids of the latest rows in its state.
     - `set_up_rows`: how many rows it read when it was set up, until its first slice has been tried.
     - `worked_s`: when it last had anything to fold.
-    - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
+    - `left_behind_s`: when it got its last slice, if that slice was paused or left rows waiting.
     - `hand_ms`: the receipt time of the latest help request without a card that was found when it was set up or
       while it was behind.
     """
@@ -86,13 +86,14 @@ class Room:
 
     @property
     def is_behind(self) -> bool:
-        """Whether its last slice left rows waiting, or it has pages to read."""
+        """Whether its last slice was paused or left rows waiting, or it has pages to read."""
         return self.left_behind_s is not None or self.unread_after is not None
 
     @property
     def is_urgent(self) -> bool:
         """Whether a help request waits behind the room's backlog."""
-        return self.state.clock_ms < self.hand_ms
+        clock_ms = self.state.clock_ms  # A paused fold may have more to do at this very time.
+        return clock_ms <= self.hand_ms if self.state.unfinished else clock_ms < self.hand_ms
 
     @property
     def overlap_since(self) -> dt.datetime | None:
@@ -132,7 +133,7 @@ class Room:
         if len(self.folded_ids) > 2 * limits.FOLDED_IDS * ID_BYTES:
             self.folded_ids = bytearray(latest_ids(self.folded_ids, after=replay_after(self.state)))
         self.due_ms, self.set_up_rows = room_fold.next_due_ms(result.state), 0
-        self.left_behind_s = at_s if result.waiting else None
+        self.left_behind_s = at_s if result.waiting or result.state.unfinished else None
         if result.is_up_to_date:
             self.previous_watermark, self.has_caught_up = None, True
 
@@ -161,8 +162,8 @@ class FoldResult(msgspec.Struct, frozen=True):
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the room has no rows left to fold and no pages left to read."""
-        return not self.waiting and self.room.unread_after is None
+        """Whether the room has nothing left to fold and no pages left to read."""
+        return not self.waiting and not self.state.unfinished and self.room.unread_after is None
 
     @property
     def opens_class_card(self) -> bool:
@@ -193,40 +194,58 @@ def _checkpoint_of(state: ClassroomState, folded_ids: Buffer) -> Checkpoint:
     return Checkpoint(state, latest_ids(folded_ids, after=replay_after(state)))
 
 
-def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
-    """Fold about `max_rows` of the room's earliest waiting rows.
+def fold_slice(room: Room, now_ms: int, max_rows: int, must_pause: MustPause) -> FoldResult:
+    """Fold about `max_rows` of the room's earliest waiting rows, or continue the slice that was paused.
 
-    The clock advances to `now_ms` or, if more rows remain, only to the last receipt time in the slice. Rows
-    received after `now_ms`, by a clock that runs ahead, do not hold it back. The result does not depend on
-    how the rows are sliced, because the fold steps through every receipt time.
+    The result does not depend on how the rows are sliced, because the fold steps through every receipt time.
     """
-    waiting = sorted(room.waiting, key=_id_of)  # an id starts with the receipt time
-    if len(waiting) > max_rows:  # never split a millisecond: the fold orders the rows within it
-        max_rows = bisect_right(waiting, waiting[max_rows - 1].received_ms, key=attrgetter("received_ms"))
-    current_slice, later = waiting[:max_rows], waiting[max_rows:]
-    folded_ids, until_ms = b"".join(map(_id_of, current_slice)), now_ms
-    if later or room.unread_after is not None:
-        until_ms = min(now_ms, current_slice[-1].received_ms if current_slice else room.state.clock_ms)
     state = room.state
+    rows: list[StreamRow]
+    if unfinished := state.unfinished:
+        rows, later, until_ms = [], room.waiting, unfinished.until_ms
+    else:
+        rows, later, until_ms = _next_slice(room, now_ms, max_rows)
+    written = 0
     if room.previous_watermark is not None:
         # Replay the period that the previous owner has written, and discard its decisions. A rebuilt state
         # can differ from the original only at the start of the look-back, and this keeps such differences out
         # of the database. The cut is by the fold's clock, not by each decision's own time: a decision about a
         # late answer has an old time, but has not been written.
         written_ms = min(until_ms, to_ms(room.previous_watermark - REWRITE_WINDOW))
-        written = bisect_right(current_slice, written_ms, key=attrgetter("received_ms"))
-        state, _ = _step(state, current_slice[:written], room.policy, written_ms)
-        current_slice = current_slice[written:]
-    state, outputs = _step(state, current_slice, room.policy, until_ms)
+        if not unfinished or unfinished.last_ms <= written_ms:
+            written = bisect_right(rows, written_ms, key=attrgetter("received_ms"))
+            state, _ = _step(state, rows[:written], room.policy, written_ms, lambda _: must_pause(0))
+            if state.unfinished:
+                return FoldResult(room, state, [], [], rows[written:] + later, _ids_of(rows[:written]))
+    state, outputs = _step(state, rows[written:], room.policy, until_ms, must_pause)
     left_out = [decision for decision in outputs if isinstance(decision, room_fold.LeftOut)]
     decided: list[WritableDecision] = [
         decision for decision in outputs if not isinstance(decision, room_fold.LeftOut)
     ]
-    return FoldResult(room, state, decided, left_out, later, folded_ids)
+    return FoldResult(room, state, decided, left_out, later, _ids_of(rows))
+
+
+def _next_slice(room: Room, now_ms: int, max_rows: int) -> tuple[list[StreamRow], list[StreamRow], int]:
+    """Return the rows to fold, the remaining rows, and the time to which the clock advances.
+
+    That is `now_ms` or, if more rows remain, the last receipt time in the slice. Rows received after `now_ms`, by
+    a clock that runs ahead, do not hold it back.
+    """
+    waiting = sorted(room.waiting, key=_id_of)  # an id starts with the receipt time
+    if len(waiting) > max_rows:  # never split a millisecond: the fold orders the rows within it
+        max_rows = bisect_right(waiting, waiting[max_rows - 1].received_ms, key=attrgetter("received_ms"))
+    rows, later = waiting[:max_rows], waiting[max_rows:]
+    if later or room.unread_after is not None:
+        return rows, later, min(now_ms, rows[-1].received_ms if rows else room.state.clock_ms)
+    return rows, later, now_ms
+
+
+def _ids_of(rows: list[StreamRow]) -> bytes:
+    return b"".join(map(_id_of, rows))
 
 
 def _step(
-    state: ClassroomState, rows: list[StreamRow], policy: RoomPolicy, until_ms: int
+    state: ClassroomState, rows: list[StreamRow], policy: RoomPolicy, until_ms: int, must_pause: MustPause
 ) -> tuple[ClassroomState, list[room_fold.Decision]]:
     return room_fold.step(
         state,
@@ -236,6 +255,7 @@ def _step(
         profile=policy.profile,
         app_profiles=policy.app_profiles,
         controls=policy.controls,
+        must_pause=must_pause,
     )
 
 
