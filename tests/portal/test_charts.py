@@ -1,5 +1,6 @@
 """The geometry of the portal's charts, and their text descriptions."""
 
+import dataclasses
 import datetime as dt
 from dataclasses import replace
 from uuid import uuid4
@@ -264,6 +265,22 @@ def test_effect_description_includes_shares_and_answer_counts():
     said = rendered("{{ effect|in_words }}", effect=effect("better"))
 
     assert said == "more right answers after: 40 % right before (10 answers), 80 % after (5)"
+
+
+@pytest.mark.parametrize(
+    ("measure", "facts"),
+    [
+        ("working", "working 40 % of the time before (of 5 min), 80 % after (of 2.5 min)"),
+        (
+            "uncorrected_typing",
+            "40 % of keystrokes were not corrections before (in 5 min of typing), 80 % after (in 2.5 min)",
+        ),
+    ],
+)
+def test_effect_that_is_measured_in_half_minutes_is_described_in_minutes(measure, facts):
+    said = rendered("{{ effect|in_words }}", effect=dataclasses.replace(effect("unclear"), measure=measure))
+
+    assert said == f"no clear change: {facts}"
 
 
 def test_effect_without_enough_data_is_described_as_too_little_data():

@@ -142,10 +142,11 @@ EFFECT_FACTS = {
         "%(before)d %% right before (%(before_n)d answers), %(after)d %% after (%(after_n)d)"
     ),
     "working": gettext_lazy(
-        "working %(before)d %% of the time before (%(before_n)d half minutes), %(after)d %% after (%(after_n)d)"
+        "working %(before)d %% of the time before (of %(before_min)g min), %(after)d %% after (of %(after_min)g min)"
     ),
     "uncorrected_typing": gettext_lazy(
-        "%(before)d %% typed without correcting before (%(before_n)d half minutes), %(after)d %% after (%(after_n)d)"
+        "%(before)d %% of keystrokes were not corrections before (in %(before_min)g min of typing), %(after)d %% after"
+        " (in %(after_min)g min)"
     ),
 }
 EFFECT_VERDICTS = {
@@ -185,6 +186,8 @@ def in_words(effect: Effect) -> str:
         "before_n": effect.before_n,
         "after": round(100 * effect.after),
         "after_n": effect.after_n,
+        "before_min": effect.before_n / 2,  # These measures count half minutes.
+        "after_min": effect.after_n / 2,
     }
     return f"{verdict_text}: {facts}"
 
