@@ -107,7 +107,10 @@ class MeasureSeries:
         """
         bins = {*before, *after}
         lesson, in_company = self.lesson & bins, self.in_company & bins
-        counted = lesson or (in_company if len(in_company) >= COMPANY_BINS_MIN else bins)
+        has_company = len(in_company) >= COMPANY_BINS_MIN
+        if has_company and len(lesson) < COMPANY_BINS_MIN:  # the class only touched the size of a lesson
+            lesson = set()
+        counted = lesson or (in_company if has_company else bins)
         worked = {place for place in counted if place in self.counts and self.counts[place].right}
 
         def share_of(side: range) -> Share:

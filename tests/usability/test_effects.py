@@ -181,6 +181,16 @@ def test_any_classmate_shows_the_bell_if_too_few_are_present_for_a_lesson(room, 
     assert around(Stretch(("p0",), APP, noon, "working", room.pk)).after == after
 
 
+def test_second_classmate_who_works_briefly_does_not_reverse_the_effect(room, noon):
+    at_work(room, ("p0",), noon - 10 * MINUTE, 3)
+    at_work(room, ("p0",), noon, 9)
+    at_work(room, ("p1",), noon - 10 * MINUTE, 20)
+    for begins in (-10, 9):
+        at_work(room, ("p2",), noon + begins * MINUTE, 1)
+
+    assert around(Stretch(("p0",), APP, noon, "working", room.pk)) == BeforeAfter(Share(6, 20), Share(18, 20))
+
+
 @pytest.mark.parametrize(("classmates", "begins", "minutes"), [(("p1",), -2, 1), (("p1", "p2"), 15, 3)])
 def test_brief_or_later_work_of_classmates_does_not_change_the_measure_of_a_student_alone(
     room, noon, classmates, begins, minutes
