@@ -196,6 +196,7 @@ function apply(html, cards) {
   for (const [alert, message] of pushedAlerts) {
     if (isDrawn(message)) pushedAlerts.delete(alert); else addCard(message, fresh);
   }
+  root.querySelector(".live").className = fresh.querySelector(".live").className; // the size of the room
   show(fresh, ["halted", "archived", "pause", "tally", "snoozed", "map", "rest", "projected"], cards);
   calls = JSON.parse(fresh.dataset.calls);
   announce();

@@ -1478,15 +1478,16 @@ def reseat(demo: Demo, *, old: str, new: str) -> None:
 
 
 @pytest.mark.parametrize(("last_seat", "shape"), [("H7", 8 / 7), ("L7", 12 / 7), ("G12", 7 / 12)])
-def test_seat_locator_has_the_shape_of_the_room_and_marks_its_last_seat_in_the_corner(
+def test_seat_locator_takes_the_new_shape_of_the_room_and_marks_its_last_seat_in_the_corner(
     teacher: Page, demo: Demo, last_seat: str, shape: float
 ) -> None:
-    reseat(demo, old="B1", new=last_seat)
     page = opened(teacher, demo)
+    reseat(demo, old="B1", new=last_seat)
 
     card = card_of(page, asking(page, demo, demo.student_ids[1]))
 
     expect(card).to_contain_text(f"Seat {last_seat}")
+    expect(page.locator("#map")).to_contain_text(f"seat {last_seat}")
     room, seat = (card.locator(part).bounding_box() for part in (".locator", ".l-here"))
     assert room["width"] / room["height"] == pytest.approx(shape, rel=0.04)
     assert seat["x"] + seat["width"] == pytest.approx(room["x"] + room["width"], abs=0.5)
