@@ -131,7 +131,8 @@ class SocketProtocol(ws_protocol.WebSocketProtocol):
     autobahn's `sendClose` raises for 1013, which would leave the socket open but unresponsive.
     """
 
-    maxMessagePayloadSize = 0  # noqa: N815  No limit, since autobahn would apply daphne's to our messages too.
+    # autobahn would apply daphne's limit to our messages too. Without it, compression must stay off.
+    maxMessagePayloadSize = 0  # noqa: N815  autobahn's name
     _frames = 0
     _counted_until_s = 0.0
 

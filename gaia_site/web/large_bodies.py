@@ -22,7 +22,7 @@ BUDGET_BYTES = 32 * 1024 * 1024
 FREE_BYTES = PUPIL_LIMIT_BYTES
 """A body up to this size is not counted, so pupils' pages are never refused here."""
 HEARTBEATS = "/api/v1/heartbeats"
-"""A fleet's batch of heartbeats may be large. It may use the reserve, or uploads could make the leases expire."""
+"""A fleet's batch of heartbeats may be large. These have a budget of their own, or uploads could make the leases expire."""
 
 
 class LargeBodies:
@@ -76,13 +76,11 @@ class _CountedBody:
         size_bytes = min(size_bytes, LIMIT_BYTES)  # a larger body is about to be rejected for that
         if size_bytes <= max(FREE_BYTES, self._held_bytes):
             return
-        if (
-            self._scope["method"] == "GET"
-        ):  # no view reads its body, and an event stream would hold it for an hour
+        # No view reads the body of a GET, and an event stream would hold it for an hour.
+        if self._scope["method"] == "GET":
             raise too_large(limit=f"{FREE_BYTES // 1024} KiB")
         budget, sender = self._account
-        is_heartbeat = self._scope["path"].removesuffix("/") == HEARTBEATS
-        if not budget.take(size_bytes - self._held_bytes, sender, may_use_reserve=is_heartbeat):
+        if not budget.take(size_bytes - self._held_bytes, sender):
             REQUESTS_SHED.labels(area_of(self._scope["path"])).inc()
             detail = "Too many large requests are in progress. This one was not processed. Try again."
             raise Problem("overloaded", detail, retry_after_s=2)
@@ -94,5 +92,7 @@ class _CountedBody:
         kind = credential_kind(self._scope, accepts_keys=True)
         if kind in ("agent", "key", "token"):
             authorization = dict(self._scope["headers"])[b"authorization"].decode("latin-1")
+            if kind == "agent" and self._scope["path"].removesuffix("/") == HEARTBEATS:
+                kind = "heartbeats"
             return self._budgets[kind], basic_or_bearer(authorization)
         return self._budgets[kind], (self._scope.get("client") or ("",))[0]

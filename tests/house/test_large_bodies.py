@@ -4,6 +4,7 @@ import asyncio
 import gzip
 from base64 import b64encode
 from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 
@@ -131,8 +132,10 @@ async def test_apps_leave_room_for_agents_and_agents_for_their_heartbeats(site, 
 
         assert admitted == [True] * 4 + [False]
 
-    beat = {"request": "POST /api/v1/heartbeats", "authorization": bearers["agent"][0]}
-    assert [await site.admits(LARGE, **beat) for _ in range(3)] == [True, True, False]
+    beats = partial(site.admits, LARGE, request="POST /api/v1/heartbeats")
+    assert not await beats(authorization=bearers["metrics:write"][0])
+    assert [await beats(authorization=bearers["agent"][0]) for _ in range(4)] == [True] * 3 + [False]
+    assert await beats(authorization=bearers["agent"][1])
 
 
 async def test_known_key_has_its_own_budget_and_is_one_sender_however_it_is_written(site, secret):
