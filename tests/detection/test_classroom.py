@@ -2,6 +2,8 @@
 
 import random
 import sys
+import time
+import timeit
 from functools import partial
 from itertools import product
 from unittest.mock import Mock
@@ -1328,6 +1330,19 @@ def _calls_to_fold(apps: int) -> int:
     finally:
         sys.setprofile(before)
     return len(events)
+
+
+def test_time_to_load_a_snapshot_grows_only_linearly_with_the_desks():
+    def snapshot_of(count):
+        pupils = [Pupil(f"pupil-{number}").does(10, "click") for number in range(count)]
+        return classroom.encode(run(*pupils, until_s=10.5)[0])
+
+    def seconds_for(payload):
+        return min(
+            timeit.repeat(lambda: classroom.decode(payload), timer=time.thread_time, number=1, repeat=3)
+        )
+
+    assert seconds_for(snapshot_of(1600)) < 2.5 * 16 * seconds_for(snapshot_of(100))
 
 
 def test_evicted_apps_keep_the_cost_of_a_step_linear():

@@ -317,6 +317,46 @@ def test_many_costly_classes_share_the_time_of_one_step(room, monkeypatch):
     assert sum(counts) > 20 * 35
 
 
+def test_class_with_one_large_batch_does_not_queue_behind_classes_that_stay_costly(room, monkeypatch):
+    monkeypatch.setattr(limits, "DECISION_S", 0.1)
+    monkeypatch.setattr(limits, "TURNS_S", 0)  # as if every turn took long
+    begin = begin_of_lesson()
+    for number in range(8):
+        wrong_in_one_batch(class_of_one(room.school, f"r{number}", begin), [f"r{number}"], 200)
+    clock = Clock(begin + dt.timedelta(seconds=62))
+    run_until(worker := worker_at(clock), clock, begin + dt.timedelta(seconds=72), step_s=0.25)
+    lesson = Lesson(room, clock.now)
+    for student_id in ("p0", "p1", "p2", "p3"):
+        lesson.does(0, student_id, "help_request")
+    lesson.store()
+
+    run_until(worker, clock, lesson.at(0.75), step_s=0.25)
+
+    assert room.alerts.count() == 4
+    assert sum(one.is_behind for one in worker.rooms.values()) >= 8
+
+
+def test_successor_that_resumes_an_old_pause_does_not_take_back_later_changes(room):
+    lesson = Lesson(room, begin_of_lesson()).answers("p0", "++", every_s=9)
+    lesson.does(20, "p0", "blur")  # This escalates five minutes later, just after the pause.
+    lesson.store()
+    wrong_in_one_batch(Lesson(room, lesson.at(260)), ["p1", "p2", "p3"], 150)
+    clock = Clock(lesson.at(320.5))
+    worker = worker_at(clock)
+    worker.step()
+    paused = checkpoints.row_of(worker.rooms[room.pk].take_checkpoint(), clock.now)
+    assert worker.rooms[room.pk].state.unfinished
+    run_until(worker, clock, lesson.at(332), step_s=0.25)
+    worker.stop()
+    checkpoints.store([paused])
+    written = set(room.alerts.values_list("pk", "severity", "seq"))
+
+    run_until(successor := worker_at(clock, "w2"), clock, lesson.at(336), step_s=0.25)
+
+    assert successor.rooms[room.pk].has_caught_up
+    assert set(room.alerts.values_list("pk", "severity", "seq")) == written
+
+
 @pytest.mark.parametrize("is_saved", [True, False], ids=["handed over", "killed"])
 @pytest.mark.parametrize("steps", [3, 12, 45, 70])
 def test_successor_of_a_worker_that_paused_a_fold_reaches_the_same_events(room, monkeypatch, steps, is_saved):

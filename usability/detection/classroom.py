@@ -57,7 +57,7 @@ from usability.detection.state import (
     Draft,
     Unfinished,
     Visit,
-    add_desk,
+    add_desks,
     is_in_class,
 )
 from usability.detection.student import StudentState
@@ -267,12 +267,11 @@ class _Room:
 
     def _deliver(self, key: Key, observation: Observation, plan: Plan) -> None:
         """Give a desk an observation that cannot wait in an inbox, and create the desk if it is new."""
-        if known := self.state.desks.get(key):
-            key = known.key
-        elif self._free_desk_slot(observation.student_id):
-            key = add_desk(self.state, Desk(StudentState(*key)).packed(key))
-        else:
-            return
+        if key not in self.state.desks:
+            if not self._free_desk_slot(observation.student_id):
+                return
+            add_desks(self.state, [(Desk(StudentState(*key)).packed(key), None)])
+        key = self.state.desks[key].key
         for other in self._other_desks(key):
             if other in self.state.inboxes:  # activity there may now have to end an absence here
                 self.draft.close_inbox(other)

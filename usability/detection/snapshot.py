@@ -14,7 +14,7 @@ from usability.detection.inbox import Inbox
 from usability.detection.phrases import PHRASES
 from usability.detection.policy import from_dict, to_dict
 from usability.detection.registry import DETECTORS
-from usability.detection.state import ClassroomState, add_desk
+from usability.detection.state import ClassroomState, add_desks
 
 FORMAT = 12  # snapshot format; snapshots in any other format are ignored
 _PHRASES_CRC = crc32(PHRASES.dict_content)
@@ -76,7 +76,7 @@ def decode(payload: bytes) -> ClassroomState | None:
         state.inbox_plans = {name: _plan_of(profile) for name, profile in stored.inbox_profiles.items()}
         for desk in stored.desks:
             _check(desk, inboxes.get(desk.key))
-            add_desk(state, desk, inboxes.get(desk.key))
+        add_desks(state, ((desk, inboxes.get(desk.key)) for desk in stored.desks))
     except ValueError, KeyError, TypeError, zstd.ZstdError:
         return None
     state.cards = {card.topic: card for card in stored.cards}

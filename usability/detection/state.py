@@ -64,25 +64,25 @@ class ClassroomState(msgspec.Struct):
     unfinished: Unfinished | None = None
 
 
-def add_desk(state: ClassroomState, desk: PackedDesk, box: Inbox | None = None) -> Key:
-    """Add `desk` and its inbox to `state`, with their places in the agenda and `apps_of`. Return their key.
+def add_desks(state: ClassroomState, desks: Iterable[tuple[PackedDesk, Inbox | None]]) -> None:
+    """Add desks and their inboxes to `state`, with their places in the agenda and `apps_of`.
 
     The containers are replaced rather than modified, because earlier states share them.
     """
-    student_id, app_name = key = desk.key[0], _intern(desk.key[1], (name for _, name in state.desks))
-    plan = box and state.inbox_plans[app_name]
-    state.desks = state.desks | {key: msgspec.structs.replace(desk, key=key, plan=plan)}
-    state.agenda = sorted([*state.agenda, ((box or desk.unpacked()).due_ms, key)])
-    if box is not None:
-        state.inboxes = state.inboxes | {key: box}
-    app_names = tuple(sorted((*state.apps_of.get(student_id, ()), app_name)))
-    state.apps_of = state.apps_of | {student_id: _intern(app_names, state.apps_of.values())}
-    return key
-
-
-def _intern[T](value: T, known: Iterable[T]) -> T:
-    """Intern `value`: return an equal object from `known` if there is one. Classmates use the same apps."""
-    return next((candidate for candidate in known if candidate == value), value)
+    state.desks, state.agenda = state.desks.copy(), state.agenda.copy()
+    state.inboxes, state.apps_of = state.inboxes.copy(), state.apps_of.copy()
+    # Classmates use the same apps, so they share the names, and the tuples of names.
+    tuples = {names: names for names in state.apps_of.values()}
+    known = {name: name for names in tuples for name in names}
+    for desk, box in desks:
+        student_id, app_name = key = desk.key[0], known.setdefault(desk.key[1], desk.key[1])
+        state.desks[key] = msgspec.structs.replace(desk, key=key, plan=box and state.inbox_plans[app_name])
+        state.agenda.append(((box or desk.unpacked()).due_ms, key))
+        if box is not None:
+            state.inboxes[key] = box
+        names = tuple(sorted((*state.apps_of.get(student_id, ()), app_name)))
+        state.apps_of[student_id] = tuples.setdefault(names, names)
+    state.agenda.sort()
 
 
 class Draft:

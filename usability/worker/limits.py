@@ -5,14 +5,14 @@
 FEW_ROWS = 2_500
 PAGE_ROWS = 20_000
 LAST_PAGE_ROWS = 100_000
-# A step sets up no further room once the new ones have this many rows to catch up on. It folds all of those.
+# A step sets up no further room once the new ones have this many rows to catch up on. Those are their first slices.
 SET_UP_ROWS = 8_000
 # The most observations that one step folds across all rooms apart from those, and the smallest slice per room.
 # With smaller slices, forty busy classrooms would send rows faster than they are folded.
 STEP_ROWS = 8_000
 SLICE_MIN = 100
-# The time budget per step for folding rooms that are behind, and again for reading their pages. New rows of
-# other rooms are delayed by this much.
+# The time per step in which rooms that are behind may begin a turn, and again for reading their pages. New rows of
+# other rooms are delayed by this much, and by the turns that are then under way or guaranteed.
 TURNS_S = 0.1
 # However few its rows, a room's fold is paused after ROOM_S, or once the step has taken STEP_S. The rooms that are
 # left then share LAST_ROOMS_S. With a second between renewals, all of that fits into a lease.
@@ -21,6 +21,9 @@ STEP_S = 1.25
 LAST_ROOMS_S = 0.5
 # What each decision counts towards those times, since it has yet to be written.
 DECISION_S = 0.001
+# A room that kept up until it was paused has this many turns ahead of the others. An ordinary class that has had one
+# large batch needs no more, and must not queue behind the classes that are costly for minutes.
+EARLY_TURNS = 4
 # Rooms that are behind split STEP_ROWS into at most this many slices. Every slice has a fixed cost, however
 # short it is: the state of the whole class is unpacked and packed again.
 TURNS_SHARING = 8

@@ -16,10 +16,10 @@ table.
 No classroom can stall the others. A step folds a bounded slice of the waiting rows, shared among the rooms,
 and pauses a fold that takes too long (usability.worker.step_time). So leases are renewed in time, whatever the
 backlog and whatever its rows cost. Rooms that keep up are folded in every step, and the others take turns in the
-remaining time, like sparse and heavy flows in RFC 8290, section 3. Among those,
-a room with a help request in its backlog goes first, because the fold cannot skip ahead to the request. A room
-that is far behind leaves the stream (usability.worker.intake). A flood from one student is skipped
-(usability.worker.floods), and if a detector fails on an observation, only that observation is dropped.
+remaining time, like sparse and heavy flows in RFC 8290, section 3. Among those, a room with a help request in its
+backlog goes ahead, because the fold cannot skip to the request. A room that is far behind leaves the stream
+(usability.worker.intake). A flood from one student is skipped (usability.worker.floods), and if a detector fails on
+an observation, only that observation is dropped.
 
 Most classrooms of a city have no lesson at any given time. For those, the worker reads nothing and only
 advances the room's clock now and then.
@@ -450,8 +450,9 @@ class Worker:
     def _slices(self, rooms: list[Room], max_rows: int) -> Iterator[tuple[Room, int]]:
         """Yield each room to fold, with the size of its slice. A room that keeps up gets `max_rows`.
 
-        Those rooms come first. The ones that are behind follow, longest waiting first, while time remains. Urgent
-        ones go before the others and share a whole step's rows, but at least one of each kind has a turn.
+        Those rooms come first. The ones that are behind follow, longest waiting first, while time remains: first
+        those that were paused only lately, then the urgent ones, which share a whole step's rows, and then the
+        others. At least one of each kind has a turn.
 
         Of the lagging rooms whose classroom row was found locked, only one is tried. Its slice may be folded
         in vain, and a roster import locks many classrooms at once.
@@ -465,11 +466,12 @@ class Worker:
         yield from ((room, max_rows + room.set_up_rows) for room in rooms if room.left_behind_s is None)
         if locked:
             yield min(locked, key=attrgetter("backoff_until_s")), turn_size
-        urgent = [room for room in free if room.is_urgent]
-        others = [room for room in free if not room.is_urgent]
+        early = sorted((room for room in free if room.early_turns), key=lambda room: -room.early_turns)
+        urgent = [room for room in free if room.is_urgent and not room.early_turns]
+        others = [room for room in free if not room.is_urgent and not room.early_turns]
         urgent_size = max(turn_size, limits.STEP_ROWS // max(1, len(urgent)))
         ends_s = self._monotonic_s() + limits.TURNS_S
-        for queue, size in ((urgent, urgent_size), (others, turn_size)):
+        for queue, size in ((early, turn_size), (urgent, urgent_size), (others, turn_size)):
             for room in queue:
                 yield room, size
                 if self._monotonic_s() >= ends_s:

@@ -53,6 +53,7 @@ class Room:
     - `set_up_rows`: how many rows it read when it was set up, until its first slice has been tried.
     - `worked_s`: when it last had anything to fold.
     - `left_behind_s`: when it got its last slice, if that slice was paused or left rows waiting.
+    - `early_turns`: how many more turns it gets ahead of the other rooms that are behind.
     - `hand_ms`: the receipt time of the latest help request without a card that was found when it was set up or
       while it was behind.
     """
@@ -75,6 +76,7 @@ class Room:
     left_stream_at: dt.datetime | None = None
     paged_s: float = float("-inf")
     left_behind_s: float | None = None
+    early_turns: int = 0
     hand_ms: int = 0
     locked_since_s: float | None = None
     backoff_until_s: float = float("-inf")
@@ -133,6 +135,8 @@ class Room:
         if len(self.folded_ids) > 2 * limits.FOLDED_IDS * ID_BYTES:
             self.folded_ids = bytearray(latest_ids(self.folded_ids, after=replay_after(self.state)))
         self.due_ms, self.set_up_rows = room_fold.next_due_ms(result.state), 0
+        is_first_pause = result.state.unfinished and self.left_behind_s is None
+        self.early_turns = limits.EARLY_TURNS if is_first_pause else max(0, self.early_turns - 1)
         self.left_behind_s = at_s if result.waiting or result.state.unfinished else None
         if result.is_up_to_date:
             self.previous_watermark, self.has_caught_up = None, True
@@ -154,6 +158,7 @@ class FoldResult(msgspec.Struct, frozen=True):
     left_out: list[room_fold.LeftOut]
     waiting: list[StreamRow]
     folded_ids: bytes  # those of the slice, concatenated
+    is_resumed: bool = False  # then it ends where the paused slice would have, which may be long ago
 
     @property
     def checkpoint(self) -> Checkpoint:
@@ -162,8 +167,9 @@ class FoldResult(msgspec.Struct, frozen=True):
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the room has nothing left to fold and no pages left to read."""
-        return not self.waiting and not self.state.unfinished and self.room.unread_after is None
+        """Whether the room has reached the present, with nothing left to fold and no pages left to read."""
+        has_more = self.waiting or self.state.unfinished or self.is_resumed
+        return not has_more and self.room.unread_after is None
 
     @property
     def opens_class_card(self) -> bool:
@@ -222,7 +228,7 @@ def fold_slice(room: Room, now_ms: int, max_rows: int, must_pause: MustPause) ->
     decided: list[WritableDecision] = [
         decision for decision in outputs if not isinstance(decision, room_fold.LeftOut)
     ]
-    return FoldResult(room, state, decided, left_out, later, _ids_of(rows))
+    return FoldResult(room, state, decided, left_out, later, _ids_of(rows), bool(unfinished))
 
 
 def _next_slice(room: Room, now_ms: int, max_rows: int) -> tuple[list[StreamRow], list[StreamRow], int]:
