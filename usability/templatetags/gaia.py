@@ -15,6 +15,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from gaia_site.icons import icon
+from usability.effect_measures import BIN_S
 from usability.portal import charts, words
 from usability.portal.card_markup import render_card
 from usability.portal.cards import Card
@@ -186,8 +187,8 @@ def in_words(effect: Effect) -> str:
         "before_n": effect.before_n,
         "after": round(100 * effect.after),
         "after_n": effect.after_n,
-        "before_min": effect.before_n / 2,  # These measures count half minutes.
-        "after_min": effect.after_n / 2,
+        "before_min": effect.before_n * BIN_S / 60,
+        "after_min": effect.after_n * BIN_S / 60,
     }
     return f"{verdict_text}: {facts}"
 
