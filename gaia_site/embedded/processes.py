@@ -1,6 +1,5 @@
 """Starting child processes that die with their parent, and identifying any that survived. Linux only."""
 
-import ctypes
 import os
 import signal
 import subprocess
@@ -12,8 +11,8 @@ from typing import IO, TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-_libc = ctypes.CDLL(None, use_errno=True)
-_PR_SET_PDEATHSIG = 1
+_EXEC_UNLESS_ORPHANED = '[ "$PPID" = "$1" ] && shift && exec "$@"'
+"""A shell script. A parent that ended before the death signal was set would never cause it to be sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,17 +46,14 @@ def spawn(
     """Start a child that receives `death_signal` when this process exits, however it exits.
 
     Call this from the main thread: the kernel sends the signal when the *thread* that forked ends. The child
-    gets its own session, so that Ctrl-C does not reach it and the children can be stopped in order.
+    gets its own session, so that Ctrl-C does not reach it and the children can be stopped in order. If
+    `command` cannot be run, the child says why and exits with code 126 or 127.
     """
-    parent = os.getpid()
-
-    def end_with_parent() -> None:
-        _libc.prctl(_PR_SET_PDEATHSIG, int(death_signal))
-        if os.getppid() != parent:  # the parent ended between fork and prctl
-            os._exit(1)
-
+    # A `preexec_fn` would run Python in the forked child, where it can wait forever for a lock that another
+    # thread held at the fork. setpriv comes with util-linux. Each program replaces the last, so the pid stays.
+    tied_to_us = ("setpriv", "--pdeathsig", death_signal.name, "/bin/sh", "-c", _EXEC_UNLESS_ORPHANED, "gaia")
     return subprocess.Popen(
-        [*identity.prefix, *map(str, command)],
+        [*tied_to_us, str(os.getpid()), *identity.prefix, *map(str, command)],
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=subprocess.STDOUT if output is not None else None,
@@ -65,7 +61,6 @@ def spawn(
         env=environment,
         start_new_session=True,
         pass_fds=tuple(descriptors),
-        preexec_fn=end_with_parent,  # noqa: PLW1509 - it only makes two system calls, and no thread runs here
         **identity.popen_arguments(),
     )
 

@@ -13,6 +13,7 @@ import pytest
 
 from gaia_site.embedded import processes
 from gaia_site.embedded.supervisor import LINE_BYTES_MAX, Part, PartFailed, Stopped, Supervisor
+from tests.polling import eventually
 from tests.running import ROOT, inherited
 
 
@@ -214,6 +215,49 @@ def test_children_run_in_their_own_session_so_ctrl_c_misses_them(supervisor: Sup
     pid = supervisor.running()[0].pid
 
     assert os.getsid(pid) == pid != os.getsid(0)
+
+
+def test_spawn_runs_no_python_in_the_forked_child() -> None:
+    """It could wait forever for a lock that another thread held at the fork, and the parent would wait too."""
+    program = """
+import os, signal
+from gaia_site.embedded import processes
+os.register_at_fork(after_in_child=lambda: os._exit(1))
+processes.spawn(["echo", "it ran"], death_signal=signal.SIGKILL).wait()
+"""
+
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True) == "it ran\n"
+
+
+def test_child_ends_when_its_parent_is_killed() -> None:
+    program = """
+import signal, subprocess
+from gaia_site.embedded import processes
+child = processes.spawn(["sh", "-c", "echo $$; exec sleep 60"], death_signal=signal.SIGTERM, output=subprocess.PIPE)
+print(int(child.stdout.readline()), child.pid, flush=True)
+signal.raise_signal(signal.SIGKILL)
+"""
+
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, check=False)
+
+    own_pid, pid = map(int, done.stdout.split())
+    assert own_pid == pid
+    eventually(lambda: not processes.is_alive(pid), "the child to end")
+
+
+def test_child_does_not_start_if_its_parent_has_already_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "getpid", os.getppid)  # so the child finds itself under another parent
+        child = processes.spawn(["echo", "it ran"], death_signal=signal.SIGKILL, output=subprocess.PIPE)
+
+    assert (child.communicate(timeout=20)[0], child.returncode) == (b"", 1)
+
+
+def test_missing_program_is_named_in_the_log(supervisor: Supervisor, log: RecordingLog) -> None:
+    with pytest.raises(PartFailed, match="code 127"):
+        supervisor.run_to_end(Part("migrate", "migrate", ("/no/such/program",), {}), timeout_s=10)
+
+    assert "/no/such/program" in log.of("migrate")[0]
 
 
 @pytest.mark.parametrize(("before", "must_stop"), [("SIG_DFL", True), ("SIG_IGN", False)])

@@ -203,7 +203,11 @@ def demonstration(running: Up, tmp_path: Path) -> Iterator[Path]:
         )
     yield printed
     demo.send_signal(signal.SIGTERM)
-    assert demo.wait(STOP_TIMEOUT_S) == 0
+    try:
+        assert demo.wait(STOP_TIMEOUT_S) == 0
+    finally:
+        demo.kill()
+        sys.stdout.write(printed.read_text())  # pytest shows it if the test failed
 
 
 @pytest.mark.parametrize(
