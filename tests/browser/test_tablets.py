@@ -510,6 +510,8 @@ def test_pages_fit_a_phone_with_text_at_twice_its_size(live: Page, demo: Demo) -
             menu.evaluate("(one) => { one.open = true; }")
             assert live.evaluate("document.documentElement.scrollWidth") == 390, path
         assert live.evaluate("document.documentElement.scrollWidth") == 390, path
+        for heading in live.locator(".signal__who").all():
+            assert heading.evaluate("(one) => one.scrollWidth <= one.clientWidth"), heading.inner_text()
 
 
 def test_live_page_works_without_abort_signal_timeout_as_in_safari_15(teacher: Page, demo: Demo) -> None:
