@@ -27,7 +27,7 @@ from usability.effect_measures import (
     measure_of,
     measured,
 )
-from usability.kinds import AlertState, AlertVerb
+from usability.kinds import RETRACTED, AlertState, AlertVerb
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
 from usability.proportions import Gap, Share, averaged, gap, gap_of_gaps, mean_gap
 from usability.querysets import EVENT_SEVERITY_RANK
@@ -382,7 +382,7 @@ def _unhelped_events(now: dt.datetime) -> Any:
     ruled_out = (When(Exists(rows), then=False) for rows in (measured_before, visited, of_pupil, of_class))
     return FrustrationEvent.objects.filter(
         Case(*ruled_out, default=True),
-        ~Q(details__contains={"closed_by": "late"}),  # retracted: the student was working
+        ~Q(details__contains={"closed_by": RETRACTED}),  # the student was working
         resolved_at__gte=now - MEASURED_BACK,
         resolved_at__lte=now - WINDOW - GRACE,
         ended_at__isnull=False,

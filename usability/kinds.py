@@ -57,6 +57,10 @@ class AlertVerb(TextChoices, StrEnum):
 
 OPEN_ALERT_STATES = (AlertState.NEW, AlertState.ACKNOWLEDGED, AlertState.HELPING)
 
+# What `details["closed_by"]` of an episode and its alert can be, besides the detectors' own `ClosedBy`.
+LOST = "lost"  # a rebuilt state no longer had the episode
+RETRACTED = "late"  # the absence was only a delay in the network
+
 
 class HealthMeasure(TextChoices, StrEnum):
     """What an app's hourly health counters count."""

@@ -9,6 +9,8 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
+from usability.kinds import RETRACTED
+
 
 @dataclass(frozen=True, slots=True)
 class Pupil:
@@ -292,7 +294,7 @@ class StudentPage:
     @property
     def signal_count(self) -> int:
         """The number of episodes, without those that were taken back because the student had been working."""
-        return sum(one.details.get("closed_by") != "late" for one in self.episodes)
+        return sum(one.details.get("closed_by") != RETRACTED for one in self.episodes)
 
 
 @dataclass(frozen=True, slots=True)

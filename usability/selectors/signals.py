@@ -12,7 +12,7 @@ from django.utils.dateparse import parse_datetime
 
 from gaia_site.database.compiled import Parameter, compiled_once
 from gaia_site.database.plans import prefer_index_scans
-from usability import access
+from usability import access, kinds
 from usability.errors import NotFound
 from usability.models import Classroom, Enrollment, TeacherDashboardAlert
 from usability.querysets import EVENT_SEVERITY_RANK
@@ -162,7 +162,7 @@ def all_reasons(latest: str, details: Mapping[str, Any]) -> str:
     """
     reasons = [latest]
     match details:
-        case {"closed_by": "late"}:  # The findings have been retracted.
+        case {"closed_by": kinds.RETRACTED}:
             pass
         case {"findings": [*findings]}:
             reasons += (str(one["reason"]) for one in findings if isinstance(one, dict) and one.get("reason"))

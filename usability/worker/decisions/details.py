@@ -6,6 +6,7 @@ import msgspec
 
 from usability.detection.engine import ABSENCE
 from usability.detection.words import say
+from usability.kinds import RETRACTED
 from usability.policies import from_ms
 from usability.worker.decisions.kinds import ClassDecision, EpisodeDecision
 
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from usability.detection.episodes import Episode
     from usability.detection.signals import Reason
 
-RETRACTED = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
+TAKEN_BACK = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
 
 
 def details_of(decision: EpisodeDecision) -> dict[str, Any]:
@@ -63,7 +64,7 @@ def closing_details(episode: Episode) -> dict[str, Any]:
     """
     ended_before_opening = (episode.closed_ms or episode.changed_ms) < episode.opened_ms
     if episode.family in ABSENCE and episode.closed_by == "evidence" and ended_before_opening:
-        return {"closed_by": "late", **reason_details(RETRACTED), "evidence": "", "severity": "low"}
+        return {"closed_by": RETRACTED, **reason_details(TAKEN_BACK), "evidence": "", "severity": "low"}
     return {"closed_by": episode.closed_by}
 
 

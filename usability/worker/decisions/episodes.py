@@ -15,7 +15,7 @@ from prometheus_client import Histogram
 from usability.detection.classroom import Recovered
 from usability.detection.detectors.asked_for_help import AskedForHelp
 from usability.detection.kinds import AlertSeverity, SignalFamily
-from usability.kinds import AlertState
+from usability.kinds import LOST, AlertState
 from usability.models import FrustrationEvent, HelpRequest, TeacherDashboardAlert
 from usability.policies import from_ms, to_ms
 from usability.querysets import moment_of
@@ -37,7 +37,6 @@ from usability.worker.decisions.details import (
     reason_details,
 )
 from usability.worker.decisions.kinds import (
-    LOST,
     EpisodeDecision,
     Held,
     Lost,

@@ -15,7 +15,6 @@ from usability.detection.classroom import (
     Recovered,
 )
 
-LOST = "lost"  # the `closed_by` value written for a `Lost` decision
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 # The version of name-based UUIDs. Only alerts raised by detection have one. Those created by apps or people
 # have version 7.
