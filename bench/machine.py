@@ -20,6 +20,7 @@ from coordination.machine import codec
 from coordination.machine.commands import (
     AnyCommand,
     Batch,
+    HeldTask,
     LessonDelete,
     LockAcquire,
     LockRelease,
@@ -30,6 +31,7 @@ from coordination.machine.commands import (
     TaskClaim,
     TaskComplete,
     TaskEnqueue,
+    TasksComplete,
     TaskSpec,
     Tick,
 )
@@ -102,6 +104,8 @@ def longest_entries(sessions: int, tasks: int) -> None:
     measure("claim_among_types", filled(lambda n: TaskSpec(task_type=str(n))), claims[0])
     machine = filled(lambda n: TaskSpec(task_type="work", required_capabilities=(str(n),)))
     measure("claim_among_capabilities", machine, claims[0])
+    took_s = cpu_seconds(lambda: plan_assignments(machine.state, BATCH))
+    report("machine.plan_among_capabilities", 1000 * took_s, "ms", sessions=sessions, tasks=tasks)
     machine = filled(lambda n: TaskSpec(task_type="work", lesson_id=str(n % 5)))
     plan: dict[str, str] = {}
     took_s = cpu_seconds(lambda: plan.update(plan_assignments(machine.state, BATCH)))
@@ -117,6 +121,22 @@ def longest_entries(sessions: int, tasks: int) -> None:
     apply_entry(machine, *claims)
     ticks = [cpu_seconds(lambda: apply_entry(machine, Tick(elapsed_ms=1_000, term=0))) for _ in range(40)]
     report("machine.all_leases_end", 1000 * max(ticks), "ms", sessions=sessions, tasks=tasks)
+
+
+def longest_release(dependents: int) -> None:
+    """Time the completion, in one command, of a hundred tasks that all of the `dependents` wait for."""
+    machine, first_stage = Machine(), tuple(f"first{n}" for n in range(BATCH))
+    apply_entry(machine, SessionRegister(session_id="s", session_name="s", max_concurrent_tasks=BATCH))
+    spec = TaskSpec(task_type="work")
+    apply_entry(machine, *(TaskEnqueue(task_id=task_id, spec=spec) for task_id in first_stage))
+    for n in range(dependents):
+        apply_entry(machine, TaskEnqueue(task_id=str(n), spec=spec, depends_on=first_stage))
+    apply_entry(machine, TaskClaim(session_name="s", lease_token=1, max_tasks=BATCH))
+    claims = {task_id: task.claim for task_id, task in machine.state.tasks.items() if task.claim}
+    held = tuple(HeldTask(task_id=task_id, claim_token=claim.token) for task_id, claim in claims.items())
+    took_s = cpu_seconds(lambda: apply_entry(machine, TasksComplete(tasks=held)))
+    assert len(machine.state.queue) == dependents
+    report("machine.dependencies_met", 1000 * took_s, "ms", dependencies=BATCH * dependents)
 
 
 def longest_ticks(tasks: int) -> None:
@@ -232,6 +252,7 @@ def main() -> None:
     timed("tick", machine, [Tick(elapsed_ms=100, term=1)] * int(1_000 * scale))
     longest_ticks(tasks)
     longest_entries(sessions, tasks)
+    longest_release(int(1_000 * scale))
 
 
 if __name__ == "__main__":

@@ -207,8 +207,10 @@ def _task_ready(state: State, event: e.TaskReady) -> None:
 def _dependency_met(state: State, event: e.DependencyMet) -> None:
     task = state.changing_task(event.task_id)
     drop(state.dependents_index, event.depends_on, task.task_id)
-    task.waiting_on = tuple(other for other in task.waiting_on if other != event.depends_on)
-    state.index_task(task)
+    position = task.waiting_on.index(event.depends_on)
+    task.waiting_on = task.waiting_on[:position] + task.waiting_on[position + 1 :]
+    if not task.waiting_on:  # until then, its other dependencies and its delay are indexed already
+        state.index_task(task)
 
 
 def _task_claimed(state: State, event: e.TaskClaimed) -> None:

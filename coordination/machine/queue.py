@@ -7,6 +7,10 @@ Tasks with the same requirements (target session, tier, capabilities) share a la
 task types, each type also gets a lane of its own. A claim without a type filter still looks at the one shared
 lane, which matters because types are free text and can be as numerous as tasks. In each lane that fits the
 session, a claim looks at the head, and at the first task of each lesson for which the session has a bonus.
+
+Capabilities are free text too. To find the lanes that fit a session, each set of requirements is filed under one
+keyword that a session must have to meet it, as in a publish/subscribe system's key method (Yan and García-Molina,
+"Index structures for selective dissemination of information under the Boolean model", 1994).
 """
 
 from collections import deque
@@ -105,17 +109,20 @@ def _compact(heap: list[_Place]) -> None:
     heapify(heap)
 
 
-type _Demand = tuple[str, tuple[str, ...]]
-"""The tier and the capabilities that a task requires of a session."""
+type _Demand = tuple[str, str, tuple[str, ...]]
+"""The name, the tier and the capabilities that a task requires of a session. An empty name or tier means any."""
+type _Lanes = dict[str | None, Lane]
+"""The lanes of one demand by task type, and under None the lane of all types."""
 
 
 class Queue:
-    """Lanes by target session ("" for any), then demand, then task type (None for all). No lane is empty."""
+    """The lanes of each demand. No lane is empty."""
 
-    __slots__ = ("_entries", "_lanes", "lessons")
+    __slots__ = ("_by_keyword", "_entries", "_lanes", "lessons")
 
     def __init__(self) -> None:
-        self._lanes: dict[str, dict[_Demand, dict[str | None, Lane]]] = {}
+        self._lanes: dict[_Demand, _Lanes] = {}
+        self._by_keyword: dict[str, dict[_Demand, _Lanes]] = {}
         self._entries: dict[str, tuple[_Place, TaskSpec]] = {}  # by task id
         self.lessons: dict[str, int] = {}  # lesson id → number of claimable tasks
 
@@ -132,8 +139,8 @@ class Queue:
         self._entries[task_id] = place, spec
         if lesson_id:
             self.lessons[lesson_id] = self.lessons.get(lesson_id, 0) + 1
-        demands = self._lanes.setdefault(spec.target_session, {})
-        lanes = demands.setdefault((spec.tier, spec.required_capabilities), {})
+        demand = spec.target_session, spec.tier, spec.required_capabilities
+        lanes = self._lanes.get(demand) or self._file(demand)
         if spec.task_type not in lanes:
             _open_lane(lanes, spec.task_type)
         shared_lane, type_lane = lanes[None], lanes[spec.task_type]
@@ -154,8 +161,8 @@ class Queue:
             lesson_size = self.lessons[lesson_id] = self.lessons[lesson_id] - 1
             if not lesson_size:
                 del self.lessons[lesson_id]
-        demands, demand = self._lanes[spec.target_session], (spec.tier, spec.required_capabilities)
-        lanes = demands[demand]
+        demand = spec.target_session, spec.tier, spec.required_capabilities
+        lanes = self._lanes[demand]
         shared_lane, type_lane = lanes[None], lanes[spec.task_type]
         shared_lane.leave(place, lesson_id, lesson_size)
         if type_lane is not shared_lane:
@@ -163,9 +170,20 @@ class Queue:
         if not type_lane.size:
             del lanes[spec.task_type]
         if not shared_lane.size:
-            del demands[demand]
-            if not demands:
-                del self._lanes[spec.target_session]
+            self._unfile(demand)
+
+    def _file(self, demand: _Demand) -> _Lanes:
+        """File a new demand under its least used keyword, which differs between members but changes no result."""
+        keyword = min(_keywords(demand), key=lambda one: len(self._by_keyword.get(one, ())))
+        lanes = self._lanes[demand] = self._by_keyword.setdefault(keyword, {})[demand] = {}
+        return lanes
+
+    def _unfile(self, demand: _Demand) -> None:
+        del self._lanes[demand]
+        for keyword in _keywords(demand):
+            demands = self._by_keyword.get(keyword)
+            if demands and demands.pop(demand, None) is not None and not demands:
+                del self._by_keyword[keyword]
 
     @contextmanager
     def dry_run(self) -> Generator[Callable[[str], None]]:
@@ -187,21 +205,27 @@ class Queue:
     ) -> list[Lane]:
         """Return the lanes whose tasks such a session may claim, limited to `task_types` if any are given.
 
-        The result is valid until the next task is added.
+        No task is in two of them. They are in no particular order, and valid until the next task is added.
         """
-        offered = frozenset(capabilities)
+        offered, wanted = frozenset(capabilities), dict.fromkeys(task_types) or (None,)
         return [
             lanes[task_type]
-            for target_session in ("", session_name)
-            if target_session in self._lanes
-            for (asked_tier, needed), lanes in self._lanes[target_session].items()
-            if (not asked_tier or asked_tier == tier) and offered.issuperset(needed)
-            for task_type in task_types or (None,)
+            for keyword in dict.fromkeys(("", session_name, *capabilities))
+            if keyword in self._by_keyword
+            for (target, asked_tier, needed), lanes in self._by_keyword[keyword].items()
+            if target in ("", session_name) and asked_tier in ("", tier) and offered.issuperset(needed)
+            for task_type in wanted
             if task_type in lanes
         ]
 
 
-def _open_lane(lanes: dict[str | None, Lane], task_type: str) -> None:
+def _keywords(demand: _Demand) -> tuple[str, ...]:
+    """Return the keywords that a demand may be filed under. Every session has the empty one."""
+    target, _, capabilities = demand
+    return (target,) if target else capabilities or ("",)
+
+
+def _open_lane(lanes: _Lanes, task_type: str) -> None:
     """Open a lane for a task type. The first type shares the lane of all types until a second appears."""
     if not lanes:
         lanes[None] = lanes[task_type] = Lane()
@@ -238,8 +262,7 @@ def in_order(lanes: list[Lane], bonuses: Bonuses | None) -> Iterator[tuple[str, 
     heapify(heads)
     while heads:
         order_ms, place, number = heappop(heads)
-        if place.is_current:  # a type may have been named twice
-            yield place.task_id, place.order_ms - order_ms
+        yield place.task_id, place.order_ms - order_ms
         if head := _head(lanes[number], number, bonuses):
             heappush(heads, head)
 

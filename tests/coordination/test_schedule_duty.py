@@ -1,5 +1,7 @@
 """When the scheduler plans, and when it sleeps."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from coordination.machine.commands import SessionRegister, SessionUpdate, TaskEnqueue, TaskSpec
@@ -23,6 +25,27 @@ def test_scheduler_pushes_a_task_and_then_idles():
 
     assert log.replica.read(lambda state: state.tasks["t"].claim.session_name) == "s"
     assert len(log.commands) == before
+
+
+@pytest.mark.parametrize(("plan_s", "pause_s"), [(0.001, 0.009), (0.01, 0.03), (1.5, 1.5)])
+def test_scheduler_leaves_the_state_alone_for_at_least_as_long_as_a_plan_took(plan_s, pause_s, monkeypatch):
+    def slow_plan(*_):
+        clock.now_s += plan_s
+        return {}
+
+    pauses = []
+    clock = SimpleNamespace(now_s=100.0, monotonic=lambda: clock.now_s, sleep=pauses.append)
+    monkeypatch.setattr("coordination.node.duties.schedule.time", clock)
+    monkeypatch.setattr("coordination.node.duties.schedule.plan_assignments", slow_plan)
+    log = Log()
+    duty = ScheduleDuty(log.replica, status, log.submit)
+    begun(log)
+
+    duty.step()
+    duty.on_restored()
+    duty.step()
+
+    assert pauses == [0.0, pytest.approx(pause_s)]
 
 
 @pytest.mark.parametrize(

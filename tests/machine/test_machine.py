@@ -28,13 +28,13 @@ from coordination.machine.commands import (
 )
 from coordination.machine.deadlines import Deadlines, DueKind
 from coordination.machine.events import Recorded
-from coordination.machine.kinds import Health, RejectionCode, SessionStatus, TaskStatus
+from coordination.machine.kinds import DependencyPolicy, Health, RejectionCode, SessionStatus, TaskStatus
 from coordination.machine.machine import Machine
 from coordination.machine.outcomes import Accepted, Directive, Outcome, Rejected
 from coordination.machine.policy import Policy
 from coordination.machine.rules.decision import MAX_RETRIES
 from coordination.machine.rules.endings import backoff_ms
-from coordination.machine.state import Final, has_outstanding, wall_ms
+from coordination.machine.state import Final, State, has_outstanding, wall_ms
 from tests.machine.driver import STAMP_MS, MachineDriver
 from tests.machine.invariants import check_invariants, violated_invariants
 from tests.machine.test_long_histories import Histories, _step
@@ -667,6 +667,25 @@ def test_expired_lock_changes_hands_even_after_max_locks_was_lowered():
 
     assert driver.submit(LockAcquire(lock_key="c", owner_id="ben", ttl_ms=1)).value.owner_id == "ben"
     assert driver.submit(LockAcquire(lock_key="d", owner_id="ben", ttl_ms=1)).code is RejectionCode.OVERLOADED
+
+
+def test_waiting_task_is_indexed_again_only_when_its_last_dependency_is_met(monkeypatch):
+    """Each indexing visits all the dependencies that are left, and every member waits for it."""
+    driver, indexed, index_task = MachineDriver(), [], State.index_task
+    for task_id in "abc":
+        driver.enqueue(task_id)
+    driver.enqueue("last", depends_on=tuple("abc"), on_dependency_failure=DependencyPolicy.RELEASE)
+    monkeypatch.setattr(
+        State, "index_task", lambda state, task: (indexed.append(task.waiting_on), index_task(state, task))
+    )
+
+    for task_id in "bac":
+        driver.machine.apply(
+            codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=[commands.TaskCancel(task_id=task_id)]))
+        )
+
+    assert indexed == [()]
+    assert "last" in driver.machine.state.queue
 
 
 def test_enqueue_beyond_max_tasks_or_max_dependents_is_overloaded():

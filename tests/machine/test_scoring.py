@@ -431,6 +431,68 @@ def test_claim_scans_one_lane_even_if_every_task_has_its_own_type(task_types):
     assert len(queue.lanes_for("ann", "", (), task_types)) == 1
 
 
+WORDS = st.sampled_from(["ann", "ben", "gpu"])
+"""Used for both names and capabilities, which the queue's index does not tell apart."""
+TIERS = st.sampled_from(["", "worker", "manager"])
+CAPABILITIES = st.lists(WORDS, max_size=3).map(tuple)
+SPECS = st.builds(
+    commands.TaskSpec,
+    task_type=st.sampled_from("ab"),
+    target_session=st.just("") | WORDS,
+    tier=TIERS,
+    required_capabilities=CAPABILITIES,
+)
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from("stuvwxyz"), SPECS), max_size=30),
+    st.tuples(WORDS, TIERS, CAPABILITIES, st.lists(st.sampled_from("abc")).map(tuple)),
+)
+def test_queue_offers_a_session_each_task_that_it_suits_once(changes, session):
+    name, tier, capabilities, task_types = session
+    queue, specs = Queue(), dict(changes)
+    for number, (task_id, spec) in enumerate(changes):
+        queue.discard(task_id)
+        queue.add(task_id, spec, 0, number)
+
+    offered = [place.task_id for lane in queue.lanes_for(*session) for place in lane.run if place.is_current]
+
+    assert sorted(offered) == sorted(
+        task_id
+        for task_id, spec in specs.items()
+        if spec.target_session in ("", name)
+        and spec.tier in ("", tier)
+        and set(spec.required_capabilities) <= set(capabilities)
+        and spec.task_type in (task_types or "ab")
+    )
+    for task_id in specs:
+        queue.discard(task_id)
+    assert (queue._lanes, queue._by_keyword) == ({}, {})
+
+
+def test_search_passes_over_tasks_for_other_capabilities_even_if_they_share_one():
+    """The scheduler searches for every idle session, while the node applies nothing."""
+    examined = set()
+
+    class Needs(tuple):
+        __slots__ = ()
+
+        def __iter__(self):
+            examined.add(self)
+            return super().__iter__()
+
+    queue = Queue()
+    for number in range(1_000):
+        spec = commands.TaskSpec(task_type="work", required_capabilities=Needs(("python", f"repo:{number}")))
+        queue.add(f"t{number}", spec, 0, number)
+    examined.clear()
+
+    (lane,) = queue.lanes_for("ann", "", ("python", "repo:7"), ())
+
+    assert lane.first.task_id == "t7"
+    assert 1 <= len(examined) <= 2
+
+
 @pytest.mark.parametrize(("sessions", "lessons", "planned"), [(50, 50, 50), (1_000, 1, 50), (1_000, 50, 10)])
 def test_plan_gets_shorter_when_it_needs_many_scores(sessions, lessons, planned):
     driver = MachineDriver()

@@ -15,7 +15,8 @@ from coordination.node.waiters import freed_by
 SCHEDULE_MAX = 100
 SCHEDULE_RECHECK_S = 2.0
 SCHEDULE_SHARE = 0.1
-"""The share of time to spend on planning. Tasks accumulate for the next plan, for SCHEDULE_GATHER_S at most."""
+"""The share of time to spend on planning. Tasks accumulate for the next plan, for SCHEDULE_GATHER_S at most
+unless plans are slow."""
 SCHEDULE_GATHER_S = 0.04
 
 
@@ -64,7 +65,9 @@ class ScheduleDuty:
                 one.accepts_push and one.is_online for one in state.sessions.values()
             )
             plan = plan_assignments(state, SCHEDULE_MAX, self._planned) if state.has_begun else {}
-        self._gather_s = min(SCHEDULE_GATHER_S, (time.monotonic() - self._planned_s) / SCHEDULE_SHARE)
+        took_s = time.monotonic() - self._planned_s
+        # Nothing is applied during a plan, so a slow one is followed by a pause that is at least as long.
+        self._gather_s = max(2 * took_s, min(SCHEDULE_GATHER_S, took_s / SCHEDULE_SHARE))
         self._planned += len(plan)
         if not plan:
             return False
