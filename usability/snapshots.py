@@ -35,6 +35,8 @@ GRACE = dt.timedelta(seconds=30)
 AGAIN_AFTER = dt.timedelta(minutes=10)
 # An import may span months, so its windows are taken this many at a time.
 IMPORTED_A_BATCH = 100
+# A faulty app may invent a name for every metric. Each snapshot reads the class's signals, and is sent to its sockets.
+APPS_A_WINDOW = 32
 _KEY = ("classroom", "app_name", "window_start", "window_end")
 _MEASURED = (
     "student_count",
@@ -152,8 +154,8 @@ def find_due(
 def take_due(
     classroom_ids: Collection[uuid.UUID], *, now: dt.datetime, behind: Collection[uuid.UUID] = ()
 ) -> int:
-    """Take the snapshots that `find_due` finds, one for each app with metrics, and return how many."""
-    return _store(totals_by_app(_periods(find_due(classroom_ids, now=now, behind=behind))))
+    """Take the snapshots that `find_due` finds, one for each of the busiest apps, and return how many."""
+    return _store(_of_busiest_apps(_periods(find_due(classroom_ids, now=now, behind=behind))))
 
 
 def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, now: dt.datetime) -> int:
@@ -172,7 +174,7 @@ def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, no
         final.values_list("classroom_id", "window_start")
     )
     imported = _windows_of(existing.filter(snapshot_data__has_key="is_imported"))
-    used = totals_by_app(_periods(missed))
+    used = _of_busiest_apps(_periods(missed))
     return _store({key: totals for key, totals in used.items() if _window_of(*key) not in imported})
 
 
@@ -188,6 +190,19 @@ def take_imported(windows: Collection[Window]) -> None:
         keys, _, starts = map(set, zip(*batch, strict=True))
         existing = ClassroomMetricsSnapshot.objects.filter(classroom__in=keys, window_start__in=starts)
         _take_windows(set(batch) - _windows_of(existing.watched()), length=WINDOW, is_imported=True)
+
+
+def _of_busiest_apps(periods: Sequence[Period]) -> dict[tuple[Period, str], Totals]:
+    """Return the totals of each period in the `APPS_A_WINDOW` apps that sent the most metrics in it."""
+    used = totals_by_app(periods)
+    ranked: dict[Period, list[tuple[int, str]]] = {}
+    for (period, app_name), totals in used.items():
+        ranked.setdefault(period, []).append((-totals.metrics, app_name))
+    return {
+        (period, app_name): used[period, app_name]
+        for period, apps in ranked.items()
+        for _, app_name in sorted(apps)[:APPS_A_WINDOW]
+    }
 
 
 def _windows_of(snapshots: QuerySet[ClassroomMetricsSnapshot]) -> set[Window]:

@@ -118,6 +118,22 @@ def test_number_of_statements_does_not_grow_with_the_number_of_classrooms(room, 
     assert len({row["classroom_id"] for row in stored()}) == 10
 
 
+@pytest.mark.parametrize("take", [take_due, take_missed])
+def test_invented_app_names_get_a_limited_number_of_snapshots_and_displace_no_real_app(room, now, take):
+    lesson = Lesson(room, window_before(now)[0])
+    for number in range(3 * snapshots.APPS_A_WINDOW):
+        for student_id in ("p0", "p1"):
+            lesson.does(1, student_id, "answer", 1).app_name = f"app-{number}"
+    for second in range(3):
+        lesson.does(second, "p2", "keypress", 1).app_name = "writer"
+    lesson.store()
+
+    take([room.pk], now)
+
+    apps = [row["app_name"] for row in stored()]
+    assert (len(apps), "writer" in apps) == (snapshots.APPS_A_WINDOW, True)
+
+
 @every_way
 @pytest.mark.parametrize("seed", range(3))
 def test_batch_equals_classrooms_taken_one_by_one(room, now, begin, take, seed):

@@ -13,6 +13,7 @@ from usability.effects import verdict_of
 from usability.errors import Invalid, NotFound
 from usability.kinds import AlertVerb
 from usability.models import (
+    App,
     AppHealthCount,
     Classroom,
     ClassroomMetricsSnapshot,
@@ -781,6 +782,23 @@ def test_made_up_labels_do_not_crowd_out_other_app_health_counts(operator, now, 
 
     assert found["piano"].metrics == 1
     assert list(found[APP].sdk_versions.values()) == list(range(199, 199 - apps.LABELS_READ, -1))
+
+
+def test_made_up_app_names_do_not_crowd_out_registered_or_busy_apps(operator, now):
+    hour = now.replace(minute=0, second=0)
+    App.objects.create(name="silent")
+    AppHealthCount.objects.create(app_name="reader", hour=hour, measure="accepted", count=3_000)
+    AppHealthCount.objects.create(
+        app_name="rejected", hour=hour, measure="rejected", label="too_old", count=9
+    )
+    AppHealthCount.objects.bulk_create(
+        AppHealthCount(app_name=f"app-{n}", hour=hour, measure="accepted", count=1)
+        for n in range(apps.APPS_SHOWN)
+    )
+
+    found = [one.app_name for one in apps.health_of_apps(who=operator, since=hour, until=now + MINUTE)]
+
+    assert (len(found), found[:3]) == (apps.APPS_SHOWN, ["rejected", "silent", "reader"])
 
 
 def test_ratings_summary_counts_each_star_value(room, alice, charlie, other_room):

@@ -290,6 +290,7 @@ class Totals:
     """Sums over a group of students in one time range."""
 
     pupils: frozenset[str]
+    metrics: int
     counts: dict[str, float]
     attempts: int
     right: int
@@ -322,7 +323,9 @@ class Totals:
         return self.counts.get("hesitation", 0) / self.hesitations if self.hesitations else None
 
 
-NO_ACTIVITY = Totals(pupils=frozenset(), counts={}, attempts=0, right=0, hesitations=0, last_received=None)
+NO_ACTIVITY = Totals(
+    pupils=frozenset(), metrics=0, counts={}, attempts=0, right=0, hesitations=0, last_received=None
+)
 
 
 class Period(NamedTuple):
@@ -452,6 +455,7 @@ def totals_by_app(periods: Sequence[Period]) -> dict[tuple[Period, str], Totals]
 def _totals(rows: Sequence[_TypeTotal]) -> Totals:
     return Totals(
         pupils=frozenset(student_id for row in rows for student_id in row.student_ids),
+        metrics=sum(row.n for row in rows),
         counts={row.metric_type: float(row.total) for row in rows},
         attempts=sum(row.n for row in rows if row.metric_type == "answer"),
         right=sum(row.right for row in rows),

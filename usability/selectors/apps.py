@@ -50,17 +50,21 @@ def app_health(app_name: str, *, who: Any, since: dt.datetime, until: dt.datetim
 def health_of_apps(*, who: Any, since: dt.datetime, until: dt.datetime) -> list[AppHealth]:
     """Return the health of every app that is registered or reported in the time range.
 
-    Apps with the most rejected metrics come first. The list is empty for anyone but an operator.
+    Apps with the most rejected metrics come first. They are followed by the registered apps and then the busiest,
+    since a faulty app may invent more names than are shown. The list is empty for anyone but an operator.
     """
     if not access.visibility_of(who).everything:
         return []
-    names = App.objects.order_by("name").values_list("name", flat=True)[:APPS_SHOWN]
+    names = set(App.objects.order_by("name").values_list("name", flat=True)[:APPS_SHOWN])
     counts: dict[str, dict[str, list[tuple[str, int]]]] = {name: {} for name in names}
     rows = _totals(since, until).values_list("app_name", "measure", "label", "total")
     for app_name, measure, label, total in rows[:COUNTS_READ]:
         counts.setdefault(app_name, {}).setdefault(measure, []).append((label, total))
     found = [_health(app_name, since, until, counted) for app_name, counted in counts.items()]
-    return sorted(found, key=lambda one: (-sum(one.rejected.values()), one.app_name))[:APPS_SHOWN]
+    found.sort(
+        key=lambda one: (-sum(one.rejected.values()), one.app_name not in names, -one.metrics, one.app_name)
+    )
+    return found[:APPS_SHOWN]
 
 
 def refusals(
