@@ -38,6 +38,17 @@ class Invalid(UsabilityError):
         super().__init__("validation-error", f"{field}: {msg}", errors=[FieldError((place, field), msg)])
 
 
+class ReplayTooSlow(UsabilityError):
+    """A class's metrics could not be replayed in time. A retry helps only if the machine was busy."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "overloaded",
+            "The class's metrics could not be replayed in time. If a retry fails too, the class sent too much in the"
+            " two hours before that moment.",
+        )
+
+
 class Conflict(UsabilityError):
     """The object's current state does not allow this action. Retrying will not help."""
 

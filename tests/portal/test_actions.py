@@ -324,6 +324,26 @@ def test_student_with_two_signals_has_one_card_with_both_reasons(as_alice, class
     assert "46 % of key presses are corrections" in page
 
 
+def test_card_counts_the_signals_beyond_its_first_few_and_its_buttons_cover_them(as_alice, classroom, alert):
+    others = [
+        services.raise_alert(
+            classroom=classroom,
+            student_id="s-0",
+            app_name=f"invented-{number}",
+            alert_type="typing",
+            severity="warning",
+            details={"reason": "Many corrections"},
+        )
+        for number in range(8)
+    ]
+
+    (card,) = re.findall(r"<article.*?</article>", live(as_alice, classroom), re.DOTALL)
+
+    assert len(set(re.findall(r"in (invented-\d)", card))) == 5
+    assert "and 3 more signals" in card
+    assert all(f'name="also" value="{one.pk}"' in card for one in others)
+
+
 def test_card_version_changes_when_its_secondary_signal_changes(as_alice, bob, classroom, alert, other):
     def version():
         return live(as_alice, classroom).partition('data-version="')[2].partition('"')[0]

@@ -194,6 +194,17 @@ def test_overloaded_explanation_shows_a_retry_message_on_a_200_page(as_alice, cl
     assert "Try again in a minute" in answer.content.decode()
 
 
+def test_replay_that_takes_too_long_does_not_promise_that_waiting_helps(
+    as_alice, classroom, lesson, monkeypatch
+):
+    monkeypatch.setattr("usability.selectors.explain.FOLD_LIMIT_S", -1.0)
+
+    page = asked(as_alice, classroom, lesson).content.decode()
+
+    assert "an app sent too much" in page
+    assert "Try again in a minute" not in page
+
+
 def test_explanation_is_recorded_in_the_access_log(as_alice, alice, as_charlie, classroom, lesson):
     asked(as_alice, classroom, lesson)
     assert asked(as_charlie, classroom, lesson).status_code == 404

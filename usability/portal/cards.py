@@ -11,6 +11,7 @@ from usability.selectors.shapes import Signal
 from usability.selectors.signals import rank_of
 
 LAST_RANK = 99
+ALSO_SHOWN = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,16 @@ class Card:
     def version(self) -> str:
         """A value that the page compares to find out whether the card it shows is out of date."""
         return ".".join(str(signal.seq) for signal in (self.signal, *self.also))
+
+    @property
+    def also_shown(self) -> tuple[Signal, ...]:
+        """The other signals that get a line. A faulty app can cause enough to fill several screens."""
+        return self.also[:ALSO_SHOWN]
+
+    @property
+    def also_not_shown(self) -> int:
+        """The number of other signals that get no line."""
+        return len(self.also[ALSO_SHOWN:])
 
     @property
     def helping_times(self) -> list[datetime]:

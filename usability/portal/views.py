@@ -29,7 +29,7 @@ from django.views.decorators.http import require_GET, require_POST
 
 from gaia_site.account.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
-from usability.errors import NotFound, UsabilityError
+from usability.errors import NotFound, ReplayTooSlow, UsabilityError
 from usability.kinds import AlertState, AlertVerb, InterventionKind
 from usability.models import AlertStep
 from usability.policies import zone_of
@@ -46,8 +46,8 @@ from usability.selectors.visits import visits_to_note
 
 THEME_AGE = timedelta(days=365)
 CLASSES_A_PAGE = 60
-# The most further alerts that one action may name, far more than a card ever shows. A thousand would hold a
-# database connection and the lock on the class's row for half a minute.
+# The most further alerts that one action covers. A thousand would hold a database connection and the lock on the
+# class's row for half a minute. Only a faulty app gives a card more, and the card then stays with the rest.
 ALSO_MAX = 50
 PAGE_FILE_PATTERNS = ("templates/portal/*.html", "static/portal/*.js", "static/look/*.css")
 
@@ -383,6 +383,8 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
         answer = selectors.student_why(
             student_id, who=request.user, at=min(at, now), classroom_id=classroom_id, now=now
         )
+    except ReplayTooSlow:
+        return {**context, "error": why.TOO_SLOW}
     except UsabilityError as refusal:
         if refusal.slug != "overloaded":
             raise

@@ -31,6 +31,11 @@ RESTING = {
     "snoozed": gettext_lazy("The pupil was snoozed at that time."),
 }
 
+TOO_SLOW = gettext_lazy(
+    "Going through the class’s work took too long. If that happens again, an app sent too much in the two hours"
+    " before that time."
+)
+
 NOT_KNOWN = {
     "pauses": gettext_lazy(
         "GAIA does not record when alerts were paused. A pause shows here only if it held back an alert."

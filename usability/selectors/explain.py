@@ -34,7 +34,7 @@ from usability.detection.explain import Explanation, explain
 from usability.detection.observations import Observation
 from usability.detection.ordering import BACKLOG_MS, is_too_late
 from usability.detection.policy import Profile
-from usability.errors import Invalid, UsabilityError
+from usability.errors import Invalid, ReplayTooSlow, UsabilityError
 from usability.ingest.rows import least_id, rows_of_class
 from usability.ingest.stream import observation_of
 from usability.kinds import AlertState, AlertVerb
@@ -393,9 +393,7 @@ def _replay(
             must_pause=lambda _: time.monotonic() > ends_s,
         )
         if state.unfinished:
-            raise UsabilityError(
-                "overloaded", "The class's metrics could not be replayed in time; try again."
-            )
+            raise ReplayTooSlow
     return state
 
 
