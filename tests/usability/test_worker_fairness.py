@@ -336,6 +336,23 @@ def test_class_with_one_large_batch_does_not_queue_behind_classes_that_stay_cost
     assert sum(one.is_behind for one in worker.rooms.values()) >= 8
 
 
+def test_help_request_goes_first_among_classes_that_were_all_just_paused(room, monkeypatch):
+    monkeypatch.setattr(limits, "DECISION_S", 0.1)
+    monkeypatch.setattr(limits, "TURNS_S", 0)  # as if every turn took long
+    begin = begin_of_lesson()
+    for number in range(8):
+        wrong_in_one_batch(class_of_one(room.school, f"r{number}", begin), [f"r{number}"], 200)
+    wrong_in_one_batch(Lesson(room, begin), ["p0"], 12)
+    asks_for_help(lesson := Lesson(room, begin), 61, "p1")
+    lesson.store()
+    clock = Clock(lesson.at(62))
+
+    run_until(worker := worker_at(clock), clock, lesson.at(63.25), step_s=0.25)
+
+    assert room.alerts.filter(alert_type="help").exists()
+    assert sum(one.early_turns > 0 for one in worker.rooms.values()) >= 8
+
+
 def test_successor_that_resumes_an_old_pause_does_not_take_back_later_changes(room):
     lesson = Lesson(room, begin_of_lesson()).answers("p0", "++", every_s=9)
     lesson.does(20, "p0", "blur")  # This escalates five minutes later, just after the pause.

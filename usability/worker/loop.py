@@ -451,8 +451,8 @@ class Worker:
         """Yield each room to fold, with the size of its slice. A room that keeps up gets `max_rows`.
 
         Those rooms come first. The ones that are behind follow, longest waiting first, while time remains: first
-        those that were paused only lately, then the urgent ones, which share a whole step's rows, and then the
-        others. At least one of each kind has a turn.
+        those that were paused only lately, with the urgent ones in front, then the other urgent ones, which share a
+        whole step's rows, and then the rest. At least one of each kind has a turn.
 
         Of the lagging rooms whose classroom row was found locked, only one is tried. Its slice may be folded
         in vain, and a roster import locks many classrooms at once.
@@ -466,7 +466,8 @@ class Worker:
         yield from ((room, max_rows + room.set_up_rows) for room in rooms if room.left_behind_s is None)
         if locked:
             yield min(locked, key=attrgetter("backoff_until_s")), turn_size
-        early = sorted((room for room in free if room.early_turns), key=lambda room: -room.early_turns)
+        early = [room for room in free if room.early_turns]
+        early.sort(key=lambda room: (not room.is_urgent, -room.early_turns))
         urgent = [room for room in free if room.is_urgent and not room.early_turns]
         others = [room for room in free if not room.is_urgent and not room.early_turns]
         urgent_size = max(turn_size, limits.STEP_ROWS // max(1, len(urgent)))
