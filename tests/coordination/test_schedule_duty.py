@@ -27,11 +27,15 @@ def test_scheduler_pushes_a_task_and_then_idles():
     assert len(log.commands) == before
 
 
-@pytest.mark.parametrize(("plan_s", "pause_s"), [(0.001, 0.009), (0.01, 0.03), (1.5, 1.5)])
-def test_scheduler_leaves_the_state_alone_for_at_least_as_long_as_a_plan_took(plan_s, pause_s, monkeypatch):
+@pytest.mark.parametrize(("plan_s", "pause_s"), [(0.001, 0.009), (0.01, 0.03), (1.5, 1.5), (60, 2)])
+def test_scheduler_pauses_longer_after_a_slower_plan(plan_s, pause_s, monkeypatch):
     def slow_plan(*_):
         clock.now_s += plan_s
         return {}
+
+    def slow_reading():
+        clock.now_s += 3  # waiting for the state is not part of the plan
+        return reading()
 
     pauses = []
     clock = SimpleNamespace(now_s=100.0, monotonic=lambda: clock.now_s, sleep=pauses.append)
@@ -40,6 +44,8 @@ def test_scheduler_leaves_the_state_alone_for_at_least_as_long_as_a_plan_took(pl
     log = Log()
     duty = ScheduleDuty(log.replica, status, log.submit)
     begun(log)
+    reading = log.replica.reading
+    monkeypatch.setattr(log.replica, "reading", slow_reading)
 
     duty.step()
     duty.on_restored()

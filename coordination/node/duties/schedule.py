@@ -59,15 +59,17 @@ class ScheduleDuty:
         # Let tasks accumulate, or a large fleet would be scored again for every single task. No lock is held
         # during this sleep.
         time.sleep(max(0.0, self._planned_s + self._gather_s - time.monotonic()))
-        self._is_changed, self._planned_s = False, time.monotonic()
+        self._is_changed = False
         with self._replica.reading() as state:
+            self._planned_s = time.monotonic()
             self._has_push_sessions = any(
                 one.accepts_push and one.is_online for one in state.sessions.values()
             )
             plan = plan_assignments(state, SCHEDULE_MAX, self._planned) if state.has_begun else {}
         took_s = time.monotonic() - self._planned_s
-        # Nothing is applied during a plan, so a slow one is followed by a pause that is at least as long.
-        self._gather_s = max(2 * took_s, min(SCHEDULE_GATHER_S, took_s / SCHEDULE_SHARE))
+        # Nothing is applied during a plan, so a slow one is followed by as long a pause, up to a limit.
+        pause_s = min(took_s, SCHEDULE_RECHECK_S)
+        self._gather_s = max(took_s + pause_s, min(SCHEDULE_GATHER_S, took_s / SCHEDULE_SHARE))
         self._planned += len(plan)
         if not plan:
             return False
