@@ -1,6 +1,7 @@
 """Starting child processes that die with their parent, and identifying any that survived. Linux only."""
 
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -11,6 +12,8 @@ from typing import IO, TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+_SETPRIV = shutil.which("setpriv", path=os.defpath) or "setpriv"
+"""A program of util-linux. A child's own PATH may not lead to it."""
 _EXEC_UNLESS_ORPHANED = '[ "$PPID" = "$1" ] && shift && exec "$@"'
 """A shell script. A parent that ended before the death signal was set would never cause it to be sent."""
 
@@ -50,8 +53,8 @@ def spawn(
     `command` cannot be run, the child says why and exits with code 126 or 127.
     """
     # A `preexec_fn` would run Python in the forked child, where it can wait forever for a lock that another
-    # thread held at the fork. setpriv comes with util-linux. Each program replaces the last, so the pid stays.
-    tied_to_us = ("setpriv", "--pdeathsig", death_signal.name, "/bin/sh", "-c", _EXEC_UNLESS_ORPHANED, "gaia")
+    # thread held at the fork. Each program replaces the last, so the pid stays.
+    tied_to_us = (_SETPRIV, "--pdeathsig", death_signal.name, "/bin/sh", "-c", _EXEC_UNLESS_ORPHANED, "gaia")
     return subprocess.Popen(
         [*tied_to_us, str(os.getpid()), *identity.prefix, *map(str, command)],
         stdin=subprocess.DEVNULL,

@@ -255,7 +255,7 @@ def test_child_does_not_start_if_its_parent_has_already_ended(monkeypatch: pytes
 
 def test_missing_program_is_named_in_the_log(supervisor: Supervisor, log: RecordingLog) -> None:
     with pytest.raises(PartFailed, match="code 127"):
-        supervisor.run_to_end(Part("migrate", "migrate", ("/no/such/program",), {}), timeout_s=10)
+        supervisor.run_to_end(Part("migrate", "migrate", ("/no/such/program",), {"PATH": ""}), timeout_s=10)
 
     assert "/no/such/program" in log.of("migrate")[0]
 
