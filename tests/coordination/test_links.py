@@ -218,3 +218,21 @@ async def test_slow_node_that_answers_probes_is_not_abandoned() -> None:
 
     async with node(say) as (one, url, links):
         assert await links.ask(url, "POST", "/commands", "", b"x", 30.0, may_leave=True) == (200, b"ok")
+
+
+async def test_requests_leave_a_hung_node_in_waves_with_the_earliest_deadlines_first(monkeypatch) -> None:
+    """A node that only paused would be overrun by all its long polls at once, and seem to hang again."""
+    monkeypatch.setattr("coordination.log.client.links.GIVEN_UP_MAX", 2)
+    async with node(say_nothing) as (_, url, links):
+        asked = {
+            asyncio.create_task(
+                links.ask(url, "POST", "/commands", "", b"", limit_s, may_leave=True)
+            ): limit_s
+            for limit_s in (60, 30, 70, 20, 80)
+        }
+
+        first, _ = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
+        failures = await asyncio.gather(*asked, return_exceptions=True)
+
+    assert {asked[task] for task in first} == {20, 30}
+    assert [failure.detail for failure in failures] == ["no answer (ConnectionAbortedError)"] * 5

@@ -5,6 +5,7 @@ open for reuse. A general-purpose client took a fifth of the time that a web pro
 """
 
 import asyncio
+import heapq
 import time
 from collections import deque
 from urllib.parse import urlsplit
@@ -23,6 +24,11 @@ SILENT_S = 0.3
 """After this long without a response, the node is probed, provided the request can be retried on another node."""
 LOOK_TIMEOUT_S = 0.5
 LOOK_EVERY_S = 0.5
+GIVEN_UP_MAX = 256
+"""The most requests that one failed probe ends.
+
+Thousands of long polls that reconnected at once would overflow the node's backlog, and so fail the next probe too.
+"""
 LOOK_PATH = "/healthz"
 """The liveness probe. Only the node's event loop is involved, so silence means it is hung or unreachable."""
 
@@ -36,7 +42,7 @@ class Links:
     def __init__(self) -> None:
         self._idle: dict[str, deque[_Link]] = {}
         self._open: set[_Link] = set()
-        self._silent: dict[str, set[_Link]] = {}
+        self._silent: dict[str, dict[_Link, float]] = {}  # with the deadline of each request
         self._probes: dict[str, asyncio.Task[None]] = {}
 
     async def ask(
@@ -59,7 +65,7 @@ class Links:
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + timeout_s
         link = self._take_idle(url) or await self._connect(url, min(CONNECT_TIMEOUT_S, timeout_s))
-        suspicion = loop.call_later(SILENT_S, self._suspect, url, link) if may_leave else None
+        suspicion = loop.call_later(SILENT_S, self._suspect, url, link, ends_s) if may_leave else None
         deadline = loop.call_at(ends_s, link.give_up, TimeoutError)
         try:
             answer = await link.ask(method, path, authorization, body)
@@ -70,27 +76,27 @@ class Links:
             deadline.cancel()
             if suspicion is not None:
                 suspicion.cancel()
-                self._silent.get(url, set()).discard(link)
+                self._silent.get(url, {}).pop(link, None)
             self._release(url, link)
         return answer
 
-    def _suspect(self, url: str, link: _Link) -> None:
+    def _suspect(self, url: str, link: _Link, ends_s: float) -> None:
         """Mark `link` as slow to respond, and start probing its node. All slow requests share one probe."""
-        self._silent.setdefault(url, set()).add(link)
+        self._silent.setdefault(url, {})[link] = ends_s
         if url not in self._probes:
             self._probes[url] = asyncio.get_running_loop().create_task(self._probe(url))
 
     async def _probe(self, url: str) -> None:
-        """Probe the node while slow requests are waiting for it, and fail them all if a probe gets no response."""
+        """Probe the node while slow requests are waiting for it. If a probe gets no response, fail those due first."""
         silent = self._silent[url]
         try:
             while silent:
                 try:
                     await self.ask(url, "GET", LOOK_PATH, "", b"", LOOK_TIMEOUT_S)
                 except NotAvailable, OutcomeUnknown:
-                    for link in tuple(silent):
+                    for link in heapq.nsmallest(GIVEN_UP_MAX, silent, key=silent.__getitem__):
+                        del silent[link]
                         link.give_up(ConnectionAbortedError)
-                    silent.clear()
                 else:
                     await asyncio.sleep(LOOK_EVERY_S)
         finally:
