@@ -133,11 +133,13 @@ def uncounted_ms(clock_ms: int) -> int:
 def lock_watermark(cursor: CursorWrapper) -> Watermark:
     """Lock the watermark's row for this transaction, and return the watermark.
 
-    If this node hangs, PostgreSQL ends the transaction after IDLE_TRANSACTION_TIMEOUT.
+    If this node hangs, PostgreSQL ends the transaction after IDLE_TRANSACTION_TIMEOUT. The server's
+    `statement_timeout` is lifted, because the projection can skip nothing and would retry a long statement forever.
     """
     select = (
         "SELECT revision, cluster_id, reserved_by, clock_offset_ms,"
-        " set_config('idle_in_transaction_session_timeout', %s, true)"
+        " set_config('idle_in_transaction_session_timeout', %s, true),"
+        " set_config('statement_timeout', '0', true)"
         " FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
     )
     cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
@@ -146,7 +148,7 @@ def lock_watermark(cursor: CursorWrapper) -> Watermark:
         cursor.execute("INSERT INTO coordination_projectionstate (id) VALUES (1) ON CONFLICT DO NOTHING")
         cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
         found = cursor.fetchone()
-    revision, cluster_id, reserved_by, clock_offset_ms, _ = found
+    revision, cluster_id, reserved_by, clock_offset_ms, *_ = found
     return Watermark(revision, cluster_id, reserved_by=reserved_by, clock_offset_ms=clock_offset_ms)
 
 

@@ -737,6 +737,25 @@ def test_lesson_deleted_event_removes_a_row_that_the_service_left_behind():
     connection.check_constraints()
 
 
+def test_projection_gets_past_a_statement_that_outlasts_the_servers_timeout():
+    """Taking the tasks out of a large lesson can take half a minute."""
+    base_rows()
+    history = busy_history()
+    project(history.events, US)
+    history.submit(LessonDelete(lesson_id=LESSONS[0]))
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "CREATE FUNCTION pg_temp.slowly() RETURNS trigger LANGUAGE plpgsql"
+            " AS 'BEGIN PERFORM pg_sleep(2.1); RETURN NULL; END';"
+            "CREATE TRIGGER slow BEFORE DELETE ON coordination_lesson EXECUTE FUNCTION pg_temp.slowly();"
+            "SET LOCAL statement_timeout = '2s'"
+        )
+
+    project(history.events, US)
+
+    assert not Lesson.objects.filter(pk=LESSONS[0]).exists()
+
+
 @pytest.mark.parametrize("by_events", [True, False])
 def test_lock_acquired_under_a_fast_clock_is_renewable_after_the_correction(by_events):
     history = History()
