@@ -67,8 +67,21 @@ def shown(found: list[CoordinationEvent], requester: access.Requester) -> list[d
 
     Only operators see lease and claim tokens, because a token would let the reader act as its holder.
     """
-    lines: list[dict[str, Any]] = EventSerializer(found, many=True).data
+    lines = [_line(row) for row in found]
     return lines if access.may_operate(requester) else [_without_tokens(line) for line in lines]
+
+
+def _line(row: CoordinationEvent) -> dict[str, Any]:
+    """Return what `EventSerializer` describes. DRF takes several times as long, and one index can have 100,000 events."""
+    return {
+        "index": row.raft_index,
+        "sequence": row.sequence,
+        "kind": row.kind,
+        "subject": row.subject,
+        "actor": row.actor,
+        "at": row.occurred_at,
+        "data": row.data,
+    }
 
 
 def _without_tokens(line: dict[str, Any]) -> dict[str, Any]:
@@ -157,7 +170,7 @@ class EventBatch(msgspec.Struct, frozen=True):
 
 def _read_batch(after: int) -> EventBatch:
     found, has_more = events_after(after, LIMIT_MAX)
-    lines, encode = EventSerializer(found, many=True).data, msgspec.json.encode
+    lines, encode = [_line(row) for row in found], msgspec.json.encode
     encoded = [
         _EncodedEvent(
             line["index"], cursor, line["kind"].encode(), encode(line), encode(_without_tokens(line))

@@ -256,6 +256,18 @@ def test_documented_kinds_of_event_are_those_of_the_history_and_have_their_membe
     assert [name for name, members in documented.items() if not members <= audited[name]] == []
 
 
+@pytest.mark.django_db
+@pytest.mark.parametrize("at", ["2027-01-09T12:00:00+02:00", "2027-01-09T12:00:00.120Z"])
+def test_event_is_encoded_as_its_serializer_documents(at):
+    values = {"kind": "lock_acquired", "subject": "k", "actor": "ann", "data": {"ttl_ms": 5}}
+    row = CoordinationEvent.objects.create(raft_index=2**62, sequence=1, occurred_at=at, **values)
+    row.refresh_from_db()
+
+    (encoded,) = events._read_batch(row.raft_index - 1).events
+
+    assert json.loads(encoded.whole) == events.EventSerializer(row).data
+
+
 def test_cursor_advances_only_at_the_last_event_of_a_log_entry():
     found = [CoordinationEvent(raft_index=index) for index in (8, 9, 9, 9, 12)]
 
