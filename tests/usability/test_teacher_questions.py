@@ -798,7 +798,7 @@ def test_made_up_app_names_do_not_crowd_out_registered_or_busy_apps(operator, no
 
     found = [one.app_name for one in apps.health_of_apps(who=operator, since=hour, until=now + MINUTE)]
 
-    assert (len(found), found[:3]) == (apps.APPS_SHOWN, ["rejected", "silent", "reader"])
+    assert (len(found), found[0], found[-2:]) == (apps.APPS_SHOWN, "rejected", ["reader", "silent"])
 
 
 def test_ratings_summary_counts_each_star_value(room, alice, charlie, other_room):

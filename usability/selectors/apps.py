@@ -50,8 +50,8 @@ def app_health(app_name: str, *, who: Any, since: dt.datetime, until: dt.datetim
 def health_of_apps(*, who: Any, since: dt.datetime, until: dt.datetime) -> list[AppHealth]:
     """Return the health of every app that is registered or reported in the time range.
 
-    Apps with the most rejected metrics come first. They are followed by the registered apps and then the busiest,
-    since a faulty app may invent more names than are shown. The list is empty for anyone but an operator.
+    Apps with the most rejected metrics come first. A faulty app may invent more names than are shown, so of the
+    others, the registered and then the busiest ones are kept. The list is empty for anyone but an operator.
     """
     if not access.visibility_of(who).everything:
         return []
@@ -64,7 +64,7 @@ def health_of_apps(*, who: Any, since: dt.datetime, until: dt.datetime) -> list[
     found.sort(
         key=lambda one: (-sum(one.rejected.values()), one.app_name not in names, -one.metrics, one.app_name)
     )
-    return found[:APPS_SHOWN]
+    return sorted(found[:APPS_SHOWN], key=lambda one: (-sum(one.rejected.values()), one.app_name))
 
 
 def refusals(
