@@ -680,9 +680,7 @@ def test_waiting_task_is_indexed_again_only_when_its_last_dependency_is_met(monk
     )
 
     for task_id in "bac":
-        driver.machine.apply(
-            codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=[commands.TaskCancel(task_id=task_id)]))
-        )
+        driver.apply(commands.TaskCancel(task_id=task_id))
 
     assert indexed == [()]
     assert "last" in driver.machine.state.queue
