@@ -207,7 +207,8 @@ class Heartbeats(CoordinationEndpoint):
         about=(
             "Renews the leases of many sessions in one request. The response is 200 even if some "
             "heartbeats are rejected, so check `rejected` and register any session with "
-            "`lease-expired` again."
+            "`lease-expired` again. Several heartbeats of one session are merged: the last `load` and the last "
+            "report on each claim count, as does any request to pause or drain."
         ),
         request=HeartbeatsSerializer,
         answers={200: HeartbeatsAnswerSerializer},
@@ -257,12 +258,12 @@ def heartbeats_answer(
 ) -> dict[str, Any]:
     """Return the response body for a batch of heartbeats."""
     rejected = []
-    directives: dict[str, list[dict[str, Any]]] = {}
+    directives: dict[str, tuple[dict[str, Any], ...]] = {}
     for body, result in zip(heartbeats, done, strict=True):
         if isinstance(result, RejectedError):
             rejected.append({"session_name": body.session_name, "type": result.code, "detail": result.detail})
         elif result.directives:
-            directives.setdefault(body.session_name, []).extend(result.directives)
+            directives[body.session_name] = result.directives
     answer = {"accepted": len(done) - len(rejected), "rejected": rejected}
     return answer | {"directives": directives} if directives else answer
 

@@ -1,10 +1,11 @@
 """Services for sessions. A session holds a lease on its name and renews it with heartbeats."""
 
 import uuid
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import StrEnum
+from operator import attrgetter
 from typing import Any
 
 from coordination.access import Caller
@@ -105,6 +106,10 @@ class Heartbeat:
     load: float | None = None
     status: str | None = None
     progress: tuple[Progress, ...] = ()
+
+
+type _Lease = tuple[str, int]
+_lease_of = attrgetter("session_name", "lease_token")
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,18 +249,50 @@ def record_heartbeat(heartbeat: Heartbeat, *, by: Caller) -> HeartbeatDone:
 
 
 def record_heartbeats(heartbeats: Sequence[Heartbeat], *, by: Caller) -> list[HeartbeatDone | RejectedError]:
-    """Renew many leases. Return the result or the rejection for each, in order. Ignores `by.request_id`."""
-    return read_each(
-        submit([_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats], by), _heartbeat_done
-    )
+    """Renew many leases. Return the result or the rejection for each, in order. Ignores `by.request_id`.
+
+    The heartbeats of one lease are merged and share a result.
+    """
+    batch = _commands_by_lease(heartbeats, by.actor)
+    return _result_of_each(heartbeats, batch, submit(list(batch.values()), by))
 
 
 async def record_heartbeats_async(
     heartbeats: Sequence[Heartbeat], *, by: Caller
 ) -> list[HeartbeatDone | RejectedError]:
     """Run `record_heartbeats` on an event loop. Concurrent calls share one request to the node."""
-    batch = [_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats]
-    return read_each(await submit_async(batch, by), _heartbeat_done)
+    batch = _commands_by_lease(heartbeats, by.actor)
+    return _result_of_each(heartbeats, batch, await submit_async(list(batch.values()), by))
+
+
+def _commands_by_lease(
+    heartbeats: Sequence[Heartbeat], actor: str
+) -> dict[_Lease, commands.SessionHeartbeat]:
+    """Return one command for each lease.
+
+    A heartbeat's answer lists all of the session's undelivered tasks, so repeats would multiply every member's work.
+    """
+    by_lease: dict[_Lease, list[Heartbeat]] = {}
+    for heartbeat in heartbeats:
+        by_lease.setdefault(_lease_of(heartbeat), []).append(heartbeat)
+    return {lease: _heartbeat_command(_merged(same), actor) for lease, same in by_lease.items()}
+
+
+def _merged(heartbeats: Sequence[Heartbeat]) -> Heartbeat:
+    """Merge the heartbeats of one lease: the last load, the last report on each claim, and a drain before a pause."""
+    if len(heartbeats) == 1:
+        return heartbeats[0]
+    asked = {one.status for one in heartbeats}
+    status = next((one for one in (SessionStatus.DRAINING, SessionStatus.PAUSED) if one in asked), None)
+    reports = {(step.task_id, step.claim_token): step for one in heartbeats for step in one.progress}
+    return replace(heartbeats[-1], status=status, progress=tuple(reports.values()))
+
+
+def _result_of_each(
+    heartbeats: Sequence[Heartbeat], leases: Iterable[_Lease], outcomes: Sequence[Outcome]
+) -> list[HeartbeatDone | RejectedError]:
+    results = dict(zip(leases, read_each(outcomes, _heartbeat_done), strict=True))
+    return [results[_lease_of(heartbeat)] for heartbeat in heartbeats]
 
 
 def _heartbeat_command(

@@ -156,6 +156,32 @@ def test_null_heartbeat_does_not_fail_the_batch_on_either_route(site, name):
         assert (status, answer.get("accepted")) == (200, 1)
 
 
+def test_heartbeats_of_one_lease_are_merged_on_both_routes(site, name):
+    session, kind = site.session(name("s"), max_concurrent_tasks=2), name("t")
+    for _ in range(2):
+        site.agent("POST", "tasks", {"idempotency_key": name("k"), "task_type": kind})
+    first, second = (site.claimed(session, kind) for _ in range(2))
+    beat = {field: session[field] for field in ("session_name", "lease_token")}
+
+    def report(task, percent):
+        return {"progress": [{"task_id": task["id"], "claim_token": task["claim_token"], "percent": percent}]}
+
+    beats = [
+        beat | report(first, 10) | {"status": "draining"},
+        beat | report(second, 20) | {"status": "paused"},
+        beat | report(first, 30),
+        beat | {"lease_token": session["lease_token"] + 1} | report(first, 99),
+    ]
+
+    for _, answer in by_both_ways(site, "heartbeats", {"heartbeats": beats}):
+        assert (answer["accepted"], [one["type"] for one in answer["rejected"]]) == (3, ["lease-expired"])
+        assert answer["directives"] == {session["session_name"]: [{"kind": "drain"}]}
+    stored = [
+        site.agent("GET", f"tasks/{one['id']}?consistency=linearizable").json() for one in (first, second)
+    ]
+    assert [one["progress"] for one in stored] == [30, 20]
+
+
 def test_result_oversized_only_as_stored_fails_only_its_own_item_on_both_routes(site):
     """0.00001 is stored as 1e-05, which counts as ten bytes."""
     small = {"id": NOBODY, "claim_token": 1}
