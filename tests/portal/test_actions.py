@@ -340,7 +340,8 @@ def test_card_counts_the_signals_beyond_its_first_few_and_its_buttons_cover_them
     (card,) = re.findall(r"<article.*?</article>", live(as_alice, classroom), re.DOTALL)
 
     assert len(set(re.findall(r"in (invented-\d)", card))) == 5
-    assert "and 3 more signals" in card
+    assert "and 3 more signals" in card.partition("signal__also")[2]
+    assert re.search(r'aria-label="[^"]*\); and 3 more signals"', card)
     assert all(f'name="also" value="{one.pk}"' in card for one in others)
 
 
