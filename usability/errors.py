@@ -39,12 +39,12 @@ class Invalid(UsabilityError):
 
 
 class ReplayTooSlow(UsabilityError):
-    """A class's metrics could not be replayed in time. A retry helps only if the machine was busy."""
+    """Metrics could not be read or replayed in time. A retry helps only if the machine was busy."""
 
     def __init__(self) -> None:
         super().__init__(
             "overloaded",
-            "The class's metrics could not be replayed in time. If a retry fails too, the class sent too much in the"
+            "The pupil's metrics could not be replayed in time. If a retry fails too, an app sent too much in the"
             " two hours before that moment.",
         )
 

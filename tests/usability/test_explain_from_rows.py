@@ -1,15 +1,18 @@
 """Explaining from stored rows why a student caused no alert: each reason, and what is no longer known."""
 
 import datetime as dt
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.db import connection
 from django.test import Client
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from gaia_site.keys import forget_keys
 from usability import selectors, services
+from usability.detection import engine
 from usability.errors import Invalid, NotFound, UsabilityError
 from usability.models import (
     Classroom,
@@ -357,6 +360,66 @@ def test_rows_that_just_fit_the_limit_are_not_reported_as_truncated(lesson, alic
     assert in_class(lesson, 60, who=alice).not_known == ("pauses",)
 
 
+def test_classmates_flood_does_not_crowd_out_the_students_own_rows(lesson, alice, monkeypatch):
+    streak(lesson)
+    undisturbed = in_class(lesson, 60, who=alice)
+    for tenth in range(50):
+        lesson.does(50 + tenth / 10, "p0", "click")
+    lesson.store()
+    monkeypatch.setattr(explaining, "ROWS_LIMIT", 20)
+
+    found = in_class(lesson, 60, who=alice)
+
+    assert (found.rows, found.not_known) == (20, ("pauses", "classmates_rows"))
+    assert (found.rows_since, found.explanations) == (undisturbed.rows_since, undisturbed.explanations)
+
+
+def test_student_whose_rows_fill_the_limit_is_replayed_without_the_classmates(lesson, alice, monkeypatch):
+    monkeypatch.setattr(explaining, "ROWS_LIMIT", 5)
+    streak(lesson)
+    streak(lesson, "p0")
+
+    found = in_class(lesson, 60, who=alice)
+
+    assert (found.rows, found.not_known) == (5, ("pauses", "classmates_rows"))
+
+
+def test_student_is_explained_alone_if_a_classmate_is_too_slow_to_replay(lesson, alice, monkeypatch):
+    streak(lesson)
+    undisturbed = in_class(lesson, 60, who=alice)
+    streak(lesson, "p0")
+    fold, elapsed_s = engine.fold, [0.0]
+
+    def slow_for_the_classmate(student, *more):
+        elapsed_s[0] += explaining.FOLD_LIMIT_S * (student.student_id == "p0")
+        return fold(student, *more)
+
+    monkeypatch.setattr(engine, "fold", slow_for_the_classmate)
+    monkeypatch.setattr(explaining, "time", SimpleNamespace(monotonic=lambda: elapsed_s[0]))
+
+    found = in_class(lesson, 60, who=alice)
+
+    assert (found.rows, found.not_known) == (5, ("pauses", "classmates_rows"))
+    assert found.explanations == undisturbed.explanations
+
+
+def test_student_is_explained_alone_if_the_classmates_are_too_slow_to_read(lesson, alice, monkeypatch):
+    streak(lesson)
+    read = explaining.rows_of_class
+
+    def slow_for_the_classmates(classroom_id, student_ids, **more):
+        if "p0" in student_ids:
+            with connection.cursor() as cursor:
+                cursor.execute("SET LOCAL statement_timeout = 1; SELECT pg_sleep(5)")
+        return read(classroom_id, student_ids, **more)
+
+    monkeypatch.setattr(explaining, "rows_of_class", slow_for_the_classmates)
+
+    found = in_class(lesson, 60, who=alice)
+
+    assert (found.not_known, accuracy(found).status) == (("pauses", "classmates_rows"), "interrupted")
+
+
 def test_explanation_over_its_time_limit_is_refused_as_overloaded(lesson, alice, monkeypatch):
     monkeypatch.setattr(explaining, "FOLD_LIMIT_S", -1.0)
     streak(lesson)
@@ -441,7 +504,7 @@ def test_explanation_uses_a_bounded_number_of_queries(lesson, alice, django_asse
     for pupil in ("p0", "p1", "p2", "p3"):
         streak(lesson, pupil)
 
-    with django_assert_max_num_queries(18):
+    with django_assert_max_num_queries(22):
         in_class(lesson, 60, who=alice)
 
 

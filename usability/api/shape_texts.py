@@ -66,7 +66,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
     "ClassWhy": (
         "The explanations for one class.",
         {
-            "rows_since": "The start of the period that was replayed.",
+            "rows_since": "The time from which the pupil's metrics were replayed.",
             "rows": "The number of metrics replayed.",
             "resting": "What held back interruptions at that time: `paused`, `quiet_hours` or `snoozed`.",
             "not_known": (
@@ -74,8 +74,9 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
                 "`profile`: the settings of that time are uncertain. `late_rows`: some of the pupil's earlier "
                 "metrics arrived only later. `ignored_rows`: some arrived too late to raise a signal. "
                 "`unordered_rows`: some answers, errors, hints or completions arrived after later ones. "
-                "`classless_rows`: some arrived while the pupil was in no class. `earlier_rows`: there "
-                "were too many metrics to read them all. `deleted_rows`: the metrics are no longer retained."
+                "`classless_rows`: some arrived while the pupil was in no class. `earlier_rows`: the pupil "
+                "had too many metrics to read them all. `classmates_rows`: some or all of the classmates' metrics "
+                "were left out, because they were too many or too slow to replay. `deleted_rows`: the metrics are no longer retained."
             ),
         },
     ),

@@ -32,7 +32,7 @@ RESTING = {
 }
 
 TOO_SLOW = gettext_lazy(
-    "Going through the class’s work took too long. If that happens again, an app sent too much in the two hours"
+    "Going through the pupil’s work took too long. If that happens again, an app sent too much in the two hours"
     " before that time."
 )
 
@@ -57,7 +57,11 @@ NOT_KNOWN = {
         "Some of the pupil’s work arrived while the pupil was in no class, so it could not raise a signal."
     ),
     "earlier_rows": gettext_lazy(
-        "There was too much data in the previous two hours, so only the latest was used."
+        "The pupil’s apps sent too much in the previous two hours, so only the latest data was used."
+    ),
+    "classmates_rows": gettext_lazy(
+        "The rest of the class sent too much in the previous two hours to use it all. "
+        "A class card, a used-up alert budget or a time when everybody had stopped may be missing here."
     ),
     "deleted_rows": gettext_lazy(
         "The app data from that time is old and has been deleted. Stored alerts are still shown."

@@ -4,15 +4,19 @@ The class's stored metrics up to that moment are replayed through the same fold 
 the profiles that were active when it arrived. Where an alert is stored, the record of what happened overrides
 the result of the replay. Some inputs of that time are not stored. They are listed in `not_known`.
 
+The student's own metrics come first. If the classmates' are too many or too slow to replay, some or all of those
+are left out, so that one faulty page cannot prevent explanations for a whole class.
+
 An episode is dated by its metrics' timestamps, and its alert by when the worker wrote it. The two differ by
 minutes if the metrics arrived late or the worker was behind.
 """
 
+import contextlib
 import threading
 import time
 import uuid
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from itertools import pairwise
@@ -23,6 +27,7 @@ import msgspec
 from django.db import OperationalError, connection, transaction
 from django.db.models import Count, Exists, F, OuterRef, Q
 from django.utils import timezone
+from psycopg.errors import QueryCanceled
 
 from gaia_site.database.background import release_connection
 from usability import access
@@ -52,7 +57,7 @@ from usability.storage import partitions
 
 # As far back as a worker replays when it has no checkpoint.
 LOOK_BACK = timedelta(hours=2)
-ROWS_LIMIT = 60_000
+ROWS_LIMIT = 60_000  # the student's and the classmates' together
 CLASSES_LIMIT = 4
 # How many changes of the profiles a replay follows. Only a script would make more in two hours.
 CHANGES_LIMIT = 100
@@ -119,7 +124,8 @@ class ClassWhy:
 
     `not_known` lists the inputs that the replay lacked: those that are not stored (pauses, profile), had not
     arrived yet (late_rows), arrived too late to count (ignored_rows) or after later ones (unordered_rows),
-    counted in no class (classless_rows), were too many to read (earlier_rows), or are past retention (deleted_rows).
+    counted in no class (classless_rows), were too many to replay (the student's earlier_rows, or classmates_rows), or
+    are past retention (deleted_rows).
     """
 
     classroom_id: uuid.UUID
@@ -147,6 +153,15 @@ class _Phase:
     policy: RoomPolicy
 
 
+@dataclass(frozen=True, slots=True)
+class _Replayed:
+    """A class's state after a replay, and how many of the classmates' metrics went into it."""
+
+    state: ClassroomState
+    classmates_rows: int
+    has_all_classmates: bool
+
+
 def student_why(
     student_id: str,
     *,
@@ -162,8 +177,8 @@ def student_why(
     classes, starting with those in which the student had worked.
 
     Raise `NotFound` if `who` may not see the student, and `Invalid` if `at` is in the future. Raise the
-    problem `overloaded` if a class cannot be read and replayed within a few seconds, or if `AT_ONCE` other
-    replays do not finish in time.
+    problem `overloaded` if the student's own metrics cannot be read and replayed within a few seconds, or if
+    `AT_ONCE` other replays do not finish in time.
     """
     now = now or timezone.now()
     # In local time, a DST change would turn a two-hour look-back into one or three.
@@ -204,11 +219,11 @@ def _explain_in_class(
         for moment in (at - LOOK_BACK, *changes[-CHANGES_LIMIT:])
     ]
     policy, late = phases[-1].policy, max(one.policy.late for one in phases)
-    observations, is_cut = _observations(room.pk, late, at)
+    own, is_cut = _observations(room.pk, {student_id}, late, at, ROWS_LIMIT)
     alerts = _alerts_at(room.pk, student_id, who, at)
-    state = _replay(room, observations, phases, to_ms(at))
+    replayed = _replay_with_classmates(room, student_id, own, phases, late, at)
     found = explain(
-        state,
+        replayed.state,
         student_id,
         now_ms=to_ms(at),
         profile=policy.profile,
@@ -225,19 +240,19 @@ def _explain_in_class(
     if lost:
         why = [one for one in why if one.status != "unknown"]
     selected = [one for one in (*why, *lost) if app_name in (None, one.app_name) or one.status == "unknown"]
-    own = [one for one in observations if one.student_id == student_id and app_name in (None, one.app_name)]
     not_known = [
         *(() if is_present else ("pauses",)),
         *(("profile",) if len(changes) > CHANGES_LIMIT or history.is_inferred(at - LOOK_BACK, at) else ()),
         *_rows_not_replayed(room.pk, student_id, app_name, at, late),
-        *_rows_skipped(room, own, phases),
+        *_rows_skipped(room, [one for one in own if app_name in (None, one.app_name)], phases),
         *(("earlier_rows",) if is_cut else ()),
+        *(() if replayed.has_all_classmates else ("classmates_rows",)),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
     return ClassWhy(
         classroom_id=room.pk,
-        rows_since=from_ms(observations[0].received_ms) if is_cut else at - LOOK_BACK,
-        rows=len(observations),
+        rows_since=from_ms(own[0].received_ms) if is_cut else at - LOOK_BACK,
+        rows=len(own) + replayed.classmates_rows,
         resting=tuple(_suppressions(policy, student_id, to_ms(at))),
         not_known=tuple(dict.fromkeys(not_known)),
         explanations=tuple(selected) or (_why(Explanation("unknown"), None, at),),
@@ -308,29 +323,46 @@ def _suppressions(policy: RoomPolicy, student_id: str, at_ms: int) -> Iterator[s
 # ---------------------------------------------------------------- the replay
 
 
-def _observations(classroom_id: uuid.UUID, late: timedelta, at: datetime) -> tuple[list[Observation], bool]:
-    """Return the class's observations of the `LOOK_BACK` before `at`, in order of receipt.
+def _replay_with_classmates(
+    room: Classroom,
+    student_id: str,
+    own: list[Observation],
+    phases: list[_Phase],
+    late: timedelta,
+    at: datetime,
+) -> _Replayed:
+    """Replay a student's observations with the newest of the classmates', or alone if that takes too long."""
+    ever_enrolled = Enrollment.objects.filter(classroom=room).values_list("student_id", flat=True)
+    classmates = set(ever_enrolled) - {student_id}
+    with contextlib.suppress(ReplayTooSlow):
+        others, is_cut = _observations(room.pk, classmates, late, at, ROWS_LIMIT - len(own))
+        together = sorted([*own, *others], key=attrgetter("received_ms"))
+        return _Replayed(
+            _replay(room, together, phases, to_ms(at)), len(others), has_all_classmates=not is_cut
+        )
+    return _Replayed(_replay(room, own, phases, to_ms(at)), 0, has_all_classmates=False)
 
-    The second value says whether the oldest were cut off at `ROWS_LIMIT`.
+
+def _observations(
+    classroom_id: uuid.UUID, student_ids: Collection[str], late: timedelta, at: datetime, limit: int
+) -> tuple[list[Observation], bool]:
+    """Return these students' newest `limit` observations of the `LOOK_BACK` before `at`, in order of receipt.
+
+    The second value says whether there are more.
     """
-    ever_enrolled = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
     try:
         with transaction.atomic():
             with connection.cursor() as cursor:
                 cursor.execute("SELECT set_config('statement_timeout', %s, true)", [f"{QUERY_LIMIT_S}s"])
             found = rows_of_class(
-                classroom_id,
-                set(ever_enrolled),
-                since=at - LOOK_BACK,
-                until=at,
-                late=late,
-                limit=ROWS_LIMIT + 1,
+                classroom_id, student_ids, since=at - LOOK_BACK, until=at, late=late, limit=limit + 1
             )
-    except OperationalError as slow:
-        raise UsabilityError(
-            "overloaded", "The class's metrics could not be read in time; try again."
-        ) from slow
-    return [observation_of(row) for row in found[-ROWS_LIMIT:]], len(found) > ROWS_LIMIT
+    except OperationalError as error:
+        if isinstance(error.__cause__, QueryCanceled):
+            raise ReplayTooSlow from error
+        raise
+    is_cut = len(found) > limit
+    return [observation_of(row) for row in (found[1:] if is_cut else found)], is_cut
 
 
 def _rows_not_replayed(
