@@ -180,10 +180,10 @@ class Queue:
 
     def _unfile(self, demand: _Demand) -> None:
         del self._lanes[demand]
-        for keyword in _keywords(demand):
-            demands = self._by_keyword.get(keyword)
-            if demands and demands.pop(demand, None) is not None and not demands:
-                del self._by_keyword[keyword]
+        keyword = next(one for one in _keywords(demand) if demand in self._by_keyword.get(one, ()))
+        del self._by_keyword[keyword][demand]
+        if not self._by_keyword[keyword]:
+            del self._by_keyword[keyword]
 
     @contextmanager
     def dry_run(self) -> Generator[Callable[[str], None]]:
