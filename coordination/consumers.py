@@ -81,7 +81,6 @@ class CoordinationConsumer(Socket):
             await self.send_message({"type": "hello", "cursor": cursor, "state": state})
             while True:
                 cursor, has_more = await self._send_after(cursor)
-                await self.wait_for_room()
                 if not has_more:
                     await hint()
                 if not await self._is_still_authorized():
@@ -91,7 +90,9 @@ class CoordinationConsumer(Socket):
     async def _send_after(self, cursor: int) -> tuple[int, bool]:
         """Send the next page of events. Return the new cursor and whether more events are waiting."""
         batch = await batch_after(cursor)
-        await self.send_messages(batch.to(self._principal, EVENT))
+        for messages in batch.to(self._principal, EVENT):
+            await self.send_messages(messages)
+            await self.wait_for_room()
         return batch.cursor, batch.has_more
 
     async def _is_still_authorized(self) -> bool:

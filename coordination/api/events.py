@@ -8,6 +8,7 @@ import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -144,23 +145,23 @@ class EventBatch(msgspec.Struct, frozen=True):
     after: int
     events: list[_EncodedEvent]
     has_more: bool
-    _formatted: dict[tuple[bytes, bool], tuple[bytes, ...]] = {}
+    _formatted: dict[tuple[bytes, bool], list[tuple[bytes, ...]]] = {}
 
     @property
     def cursor(self) -> int:
         """The index to continue from after this page."""
         return self.events[-1].index if self.events else self.after
 
-    def to(self, requester: access.Requester, form: bytes) -> tuple[bytes, ...]:
-        """Return one message for each event, with only what `requester` may read.
+    def to(self, requester: access.Requester, form: bytes) -> list[tuple[bytes, ...]]:
+        """Return one message for each event, with only what `requester` may read, grouped into writes.
 
-        `form` is a %-template that can use `cursor`, `kind` and `event`, the event as JSON.
+        `form` is a %-template that can use `cursor`, `kind` and `event`, the event as JSON. A page needs several
+        writes only if one index has more than `LIMIT_MAX` events. In one, all would be buffered for each listener.
         """
         is_whole = access.may_operate(requester)
         if (form, is_whole) not in self._formatted:
-            self._formatted[form, is_whole] = tuple(
-                form % self._parts(one, is_whole=is_whole) for one in self.events
-            )
+            messages = (form % self._parts(one, is_whole=is_whole) for one in self.events)
+            self._formatted[form, is_whole] = list(batched(messages, LIMIT_MAX, strict=False))
         return self._formatted[form, is_whole]
 
     def _parts(self, encoded: _EncodedEvent, *, is_whole: bool) -> dict[bytes, int | bytes]:
@@ -311,7 +312,8 @@ async def _messages(
                 log.warning("stream_closed", extra={"reason": type(error).__name__})
                 return
             if batch.events:
-                yield b"".join(batch.to(requester, SERVER_SENT))
+                for messages in batch.to(requester, SERVER_SENT):
+                    yield b"".join(messages)
                 after, last_sent_s = batch.cursor, loop.time()
             elif loop.time() - last_sent_s > COMMENT_EVERY_S:
                 yield b": still here\n\n"

@@ -23,6 +23,7 @@ from coordination import consumers, selectors
 from coordination.api import events
 from coordination.machine.events import AnyEvent
 from coordination.models import CoordinationEvent
+from gaia_site.api.pagination import LIMIT_MAX
 from gaia_site.database.background import in_database
 from gaia_site.keys import revoke_key
 from gaia_site.web.sockets import Socket
@@ -97,28 +98,36 @@ async def test_socket_opens_without_redis(site, settings):
     await socket.disconnect()
 
 
-async def test_socket_reads_the_next_page_only_after_the_client_has_taken_the_last(site, monkeypatch):
+@pytest.mark.parametrize(("events_an_index", "writes_a_page"), [(1, 1), (2 * LIMIT_MAX + 1, 3)])
+async def test_socket_writes_again_only_after_the_client_has_taken_the_last_write(
+    site, monkeypatch, events_an_index, writes_a_page
+):
     """Otherwise the whole history would be buffered in memory, once for each socket that is not read."""
     from gaia_site.asgi import application
 
-    asked = []
+    asked, written = [], []
 
-    async def endless(cursor):
-        asked.append(cursor)
-        await asyncio.sleep(0)
-        return events.EventBatch(cursor, [], has_more=True)
+    def endless(after, _limit):
+        asked.append(after)
+        return [
+            CoordinationEvent(raft_index=after + 1, sequence=place) for place in range(events_an_index)
+        ], True
 
-    monkeypatch.setattr("coordination.consumers.batch_after", endless)
+    monkeypatch.setattr(events, "events_after", endless)
     headers = [(b"host", b"localhost"), (b"authorization", f"Bearer {site.secrets['agent']}".encode())]
     socket = WebsocketCommunicator(application, "/ws/coordination/?after=0", headers=headers)
     socket.scope["has_room"] = reader = SlowReader()
+    socket.scope["send_texts"] = written.append
 
     assert (await socket.connect(timeout=10))[0]
-    for pages in (1, 2):
+    for done in range(2 * writes_a_page):
+        if done:
+            reader.read()
         await reader.is_waited_for()
-        assert len(asked) == pages
-        reader.read()
+        assert (len(written), len(asked)) == (done + 1, done // writes_a_page + 1)
     await socket.disconnect(timeout=10)
+
+    assert sum(map(len, written)) == 2 * events_an_index
 
 
 @pytest.mark.parametrize("parameter", ["after", "after_index"])
@@ -447,7 +456,7 @@ def test_listeners_share_queries_and_each_gets_exactly_the_events_after_its_curs
         batch, told = events.EventBatch(begin, [], has_more=True), []
         while batch.has_more:
             batch = await events.batch_after(batch.cursor)
-            told += map(json.loads, batch.to(app_key(), consumers.EVENT))
+            told += map(json.loads, chain(*batch.to(app_key(), consumers.EVENT)))
         reached = [begin, *(one["cursor"] for one in told)]
         assert reached == sorted(reached)
         assert [one["event"]["sequence"] for one in told] == [
@@ -469,12 +478,12 @@ def test_encoded_events_are_shared_only_between_listeners_with_equal_rights():
         batch = events._read_batch(0)
     admin = SimpleNamespace(scopes={"admin"})
 
-    whole, first, second = (batch.to(one, consumers.EVENT) for one in (admin, app_key(), app_key()))
+    (whole,), (first,), (second,) = (batch.to(one, consumers.EVENT) for one in (admin, app_key(), app_key()))
 
     assert first is second
     assert b"lease_token" in whole[0]
     assert b"lease_token" not in first[0]
-    assert batch.to(admin, events.SERVER_SENT)[0].startswith(b"id: 1\n")
+    assert batch.to(admin, events.SERVER_SENT)[0][0].startswith(b"id: 1\n")
 
 
 async def test_concurrent_sockets_share_the_fleet_query_for_their_hello(site):
