@@ -1984,6 +1984,41 @@ def test_delta_restores_an_archived_class_only_with_a_current_term_or_enrollment
     assert is_back or (len(teachers()), told["skipped"][0]["sourced_id"]) == (2, "c1")
 
 
+def with_id(old: str, new: str) -> dict[str, str]:
+    """Return `BULK` with `new` as the sourcedId `old` in all files, and as the first pupil's identifier."""
+    return {name: re.sub(rf"\b({old}|S-001)\b", new, text) for name, text in BULK.items()}
+
+
+@pytest.mark.parametrize(("key", "file"), [("o1", "orgs"), ("c1", "classes"), ("u1", "users")])
+def test_sourced_id_that_lost_its_leading_zeros_is_refused(run: Any, key: str, file: str) -> None:
+    run(zipped(with_id(key, "00701")))
+    before = everything()
+
+    with pytest.raises(
+        CommandError, match=f"{file}.csv, line 2, column sourcedId: is 701, .* stored as 00701"
+    ):
+        run(zipped(with_id(key, "701")))
+
+    assert everything() == before
+
+
+def test_sourced_id_without_leading_zeros_may_belong_to_a_class_of_another_name(run: Any) -> None:
+    run(zipped(with_id("c1", "00701")))
+    files = with_id("c1", "701")
+
+    told = run(zipped(files | {"classes": files["classes"].replace("7B Maths", "9A Art")}))
+
+    assert [row["sourced_id"] for row in told["classes"]["added"]] == ["701"]
+
+
+def test_pupil_who_is_recognised_by_student_id_may_lose_leading_zeros(run: Any) -> None:
+    run(zipped({name: text.replace("u1", "00701") for name, text in BULK.items()}))
+
+    run(zipped({name: text.replace("u1", "701") for name, text in BULK.items()}))
+
+    assert Student.objects.get(student_id="S-001").sourced_id == "701"
+
+
 # ---------------------------------------------------------------- parsing
 
 

@@ -27,12 +27,14 @@ from usability.roster.planner.enrollments import current_enrollments, future_dat
 from usability.roster.planner.places import plan_places
 from usability.roster.planner.pupils import plan_pupils
 from usability.roster.planner.teachers import plan_teachers
+from usability.roster.planner.zeros import check_leading_zeros
 
 
 def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -> Plan:
     """Compare a roster with the database and return the changes.
 
-    Raises `RosterError` if a teacher's username is unusable, or if a student or class has another's sourcedId.
+    Raises `RosterError` if a teacher's username is unusable, if a student or class has another's sourcedId,
+    or if a sourcedId has lost its leading zeros.
     """
     draft = Draft(roster, now, pseudonym)
     draft.plan.skipped += [
@@ -43,6 +45,7 @@ def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -
     enrolled = current_enrollments(draft)
     pupils = [row for row in enrolled if row.role in PUPIL_ROLES]
     student_ids = plan_pupils(draft, {row.user for row in pupils})
+    check_leading_zeros(draft)
     plan_places(draft, pupils, student_ids)
     plan_teachers(draft, [row for row in enrolled if row.role in TEACHER_ROLES])
     days = list(future_dates(draft)) if roster.enrollments.mode == "delta" else []
