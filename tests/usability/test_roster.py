@@ -2048,6 +2048,16 @@ def test_column_names_match_regardless_of_case_and_underscores(
     assert parse.read_roster(written(zipped(otherwise))) == parse.read_roster(written(zipped(files)))
 
 
+@pytest.mark.parametrize("spelt", [str.lower, str.upper])
+def test_file_names_match_regardless_of_case(written: Any, spelt: Callable[[str], str]) -> None:
+    """Ignoring `academicsessions.csv` would put students into next term's classes at once."""
+    files = BULK | {"academicSessions": "sourcedId,startDate,endDate\ny1,2026-09-01,2027-07-20\n"}
+    otherwise = {spelt(name): text for name, text in files.items()}
+    otherwise["manifest"] = spelt(manifest(dict.fromkeys(files, "bulk")))
+
+    assert parse.read_roster(written(zipped(otherwise))) == parse.read_roster(written(zipped(files)))
+
+
 @pytest.mark.parametrize(
     ("file", "column", "written_as"),
     [("users", "enabledUser", "enabled"), ("enrollments", "beginDate", "startDate")],

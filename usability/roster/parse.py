@@ -430,11 +430,11 @@ def _read_members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> d
         raise RosterError(
             [Issue(zip_name, 0, "", f"must contain at most {ENTRIES_LIMIT} files, not {len(entries)}")]
         )
-    wanted = {f"{name}.csv": name for name in (MANIFEST, *READ)}
+    wanted = {f"{name}.csv".casefold(): name for name in (MANIFEST, *READ)}
     texts: dict[str, str] = {}
     remaining_bytes = TOTAL_LIMIT_BYTES
     for entry in entries:
-        name = wanted.get(entry.filename)
+        name = wanted.get(entry.filename.casefold())
         if name is None:
             if entry.filename.endswith(f"/{MANIFEST}.csv") and not entry.filename.startswith("__MACOSX/"):
                 issues.add(entry.filename, 0, "", "is in a folder; put all files at the top level of the zip")
@@ -488,7 +488,7 @@ def _parse_manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
     issues.stop_if_any()
     rows = _parse_csv(file, texts[MANIFEST], ("propertyName", "value"), issues)
     keyed = ((line, _by_key(cells)) for line, cells in rows)
-    properties = {cells["propertyname"]: (line, cells["value"]) for line, cells in keyed}
+    properties = {cells["propertyname"].casefold(): (line, cells["value"]) for line, cells in keyed}
     issues.stop_if_any()
     line, version = properties.get("oneroster.version", (0, ""))
     if version not in VERSIONS:
@@ -500,7 +500,7 @@ def _parse_manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
 def _parse_mode(
     name: str, properties: dict[str, tuple[int, str]], texts: Collection[str], issues: _Issues
 ) -> Mode:
-    line, value = properties.get(f"file.{name}", (0, "absent"))
+    line, value = properties.get(f"file.{name}".casefold(), (0, "absent"))
     is_there = name in texts
     match value.casefold():
         case "bulk" | "delta" as mode:
