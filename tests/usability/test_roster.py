@@ -2187,6 +2187,10 @@ REFUSED = {
         BULK | {"orgs": BULK["orgs"].replace(",", ";")},
         "orgs.csv, line 1: has semicolons between its cells",
     ),
+    "semicolons between quoted cells": (
+        BULK | {"orgs": '"sourcedId";"name";"type"\r\n"o1";"Oak Road School";"school"\r\n'},
+        "orgs.csv, line 1: has semicolons between its cells",
+    ),
     "a title above the header": (
         BULK | {"orgs": "Our schools,,,,\n" + BULK["orgs"]},
         "orgs.csv, line 1: is not a header; the first line must name the columns sourcedId, name, type",

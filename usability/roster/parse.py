@@ -570,18 +570,28 @@ def _parse_csv(
             else:
                 rows.append((begun, dict(zip(header, map(str.strip, cells), strict=True))))
     except csv.Error as error:
-        issues.add(file, line, "", f"is not valid CSV ({error})")
+        # A header whose cells are quoted, as PowerShell writes it, fails here if it has another separator.
+        first_line = text.lstrip().partition("\n")[0]
+        if header is not None or _check_separator(file, line, first_line, issues):
+            issues.add(file, line, "", f"is not valid CSV ({error})")
+        return rows
     if header is None:
         issues.add(file, 1, "", "has no header")
     return rows
 
 
-def _check_header(file: str, line: int, header: list[str], needed: tuple[str, ...], issues: _Issues) -> bool:
-    before = issues.found
+def _check_separator(file: str, line: int, header: str, issues: _Issues) -> bool:
     for separator, called in WRONG_SEPARATORS.items():
-        if len(header) == 1 and separator in header[0]:
+        if separator in header:
             issues.add(file, line, "", f"has {called} between its cells; save it with commas")
             return False
+    return True
+
+
+def _check_header(file: str, line: int, header: list[str], needed: tuple[str, ...], issues: _Issues) -> bool:
+    before = issues.found
+    if len(header) == 1 and not _check_separator(file, line, header[0], issues):
+        return False
     counts = Counter(map(_normalise_column, header))
     missing = [column for column in needed if _normalise_column(column) not in counts]
     if len(missing) == len(needed):
