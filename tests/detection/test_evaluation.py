@@ -339,6 +339,19 @@ def test_sequence_without_problem_ids_is_read_as_a_spreadsheet_pads_it(tmp_path)
     assert [(one.item, one.skill) for one in found.attempts] == [("", "3"), ("", "3"), ("", "4")]
 
 
+def test_quotes_around_a_field_are_not_part_of_it(tmp_path):
+    path = tmp_path / "quoted.csv"
+    path.write_text('"7",1000\n"p1","p2"\n"area", "Angles - obtuse, acute"\n"1",0\n')
+
+    (found,) = read_sequences(path)
+
+    assert found.student == "7"
+    assert [(one.item, one.skill, one.correct) for one in found.attempts] == [
+        ("p1", "area", True),
+        ("p2", "Angles - obtuse, acute", False),
+    ]
+
+
 def test_bootstrap_is_repeatable_for_a_seed():
     judged = [Sample(f"{index // 4}", index % 7, index % 3 == 0, index % 7 > 0) for index in range(80)]
 
@@ -352,6 +365,7 @@ def test_bootstrap_is_repeatable_for_a_seed():
         ("1,2\n3\n4\n", "line 1: expected four lines"),
         ("1\n1,2\n3\n1\n", "expected equal numbers of problems, skills and results, found 2, 1 and 1"),
         ("1\n\n3\n7\n", "line 4: expected only results 0 and 1, found '7'"),
+        pytest.param("1\n\n" + "3;" * 70_000 + "\n1\n", "line 3: expected comma-separated values", id="long"),
         (",1000\n1\n3\n1\n", "expected the index of a student"),
         ("\n1\n3\n1\n", "expected the index of a student"),
     ],

@@ -5,6 +5,7 @@ other attributes), problem ids, skill ids and correctness (1 or 0), in time orde
 the data set has no problem ids. There are no timestamps. Files may be gzipped.
 """
 
+import csv
 import gzip
 import io
 import json
@@ -92,7 +93,7 @@ def _opened(path: Path) -> Generator[TextIO]:
 def _sequence(group: list[str], number: int) -> Sequence:
     if len(group) < LINES_A_STUDENT:
         raise RecordingError(f"line {number}: expected four lines per student, found {len(group)}")
-    head, items, skills, marks = (_fields(line) for line in group)
+    head, items, skills, marks = (_fields(line, at) for at, line in enumerate(group, start=number))
     if not head or not head[0]:
         raise RecordingError(f"line {number}: expected the index of a student, found nothing")
     if len(skills) != len(marks) or (items and len(items) != len(marks)):
@@ -111,8 +112,11 @@ def _sequence(group: list[str], number: int) -> Sequence:
     return Sequence(head[0], tuple(attempts))
 
 
-def _fields(line: str) -> list[str]:
-    return [field.strip() for field in line.split(",")] if line else []
+def _fields(line: str, number: int) -> list[str]:
+    try:
+        return [field.strip() for field in next(csv.reader([line], skipinitialspace=True))]
+    except csv.Error as error:
+        raise RecordingError(f"line {number}: expected comma-separated values, found {error}") from error
 
 
 def _metric(line: str, number: int) -> dict[str, Any]:
