@@ -1746,6 +1746,23 @@ def test_orphans_are_reported_with_their_line_and_the_rest_is_imported(run: Any)
     assert len(places()) == 3
 
 
+@pytest.mark.parametrize(("role", "is_orphan"), [("Pupil", True), ("proctor", False), ("ext:auditor", False)])
+def test_role_that_oneroster_does_not_define_ends_no_place(run: Any, role: str, is_orphan: bool) -> None:
+    run(zipped(BULK))
+
+    told = run(zipped(BULK | {"enrollments": BULK["enrollments"].replace(",student,", f",{role},")}))
+
+    assert (len(told["orphans"]), len(told["places"]["ended"])) == ((3, 0) if is_orphan else (0, 3))
+
+
+def test_teacher_whose_role_oneroster_does_not_define_loses_the_class(run: Any) -> None:
+    run(zipped(BULK))
+
+    run(zipped(BULK | {"enrollments": BULK["enrollments"].replace("t2,teacher", "t2,former")}))
+
+    assert teachers() == {("c1", "ms.novak", "lead")}
+
+
 def test_enrollment_begin_date_is_inclusive_and_end_date_exclusive(written: Any, db: None) -> None:
     text = BULK["enrollments"].replace("u1,student,,,", "u1,student,,2026-09-01,2027-07-01")
     roster = parse.read_roster(written(zipped(BULK | {"enrollments": text})))

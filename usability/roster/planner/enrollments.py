@@ -6,6 +6,9 @@ from collections.abc import Iterable
 from usability.roster.parse import Enrolled
 from usability.roster.planner.draft import PUPIL_ROLES, TEACHER_ROLES, Draft, is_past
 
+# The other roles that OneRoster 1.2 or 1.1 gives to an enrollment. An extension's begin with `ext:`.
+OTHER_ROLES = frozenset({"administrator", "proctor", "guardian", "parent", "relative"})
+
 
 def current_enrollments(draft: Draft) -> list[Enrolled]:
     """Return the enrollments that are in effect today in active classes, and report why others are not."""
@@ -15,7 +18,10 @@ def current_enrollments(draft: Draft) -> list[Enrolled]:
             continue
         today = draft.today_in(row.classroom)
         if row.role not in PUPIL_ROLES | TEACHER_ROLES:
-            draft.skip(
+            # A role such as `Pupil` is a mistake in the export. As an orphan, the row does not end a stored place.
+            is_defined = row.role in OTHER_ROLES or row.role.startswith("ext:")
+            report = draft.skip if is_defined else draft.report_orphan
+            report(
                 "enrollments.csv",
                 row,
                 f"the role {row.role} is not imported; only student, teacher and aide are",
