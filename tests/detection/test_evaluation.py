@@ -339,6 +339,14 @@ def test_sequence_without_problem_ids_is_read_as_a_spreadsheet_pads_it(tmp_path)
     assert [(one.item, one.skill) for one in found.attempts] == [("", "3"), ("", "3"), ("", "4")]
 
 
+def test_attempts_without_a_skill_are_not_scored_as_one_skill(tmp_path):
+    with_gaps, without = tmp_path / "with.csv", tmp_path / "without.csv"
+    with_gaps.write_text("7\n\n,3,,3\n0,1,0,0\n")
+    without.write_text("7\n\n3,3\n1,0\n")
+
+    assert list(scores(read_sequences(with_gaps))) == list(scores(read_sequences(without)))
+
+
 def test_quotes_around_a_field_are_not_part_of_it(tmp_path):
     path = tmp_path / "quoted.csv"
     path.write_text('"7",1000\n"p1","p2"\n"area", "Angles - obtuse, acute"\n"1",0\n')

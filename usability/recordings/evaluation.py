@@ -89,13 +89,15 @@ class Quality:
 
 
 def scores(sequences: Iterable[Sequence]) -> Iterator[Score]:
-    """Yield the score after each attempt, in file order."""
+    """Yield the score after each attempt, in file order. As in production, one without a skill is left out."""
     norms, params = NO_NORMS, DETECTOR.Params()
     for place, sequence in enumerate(sequences):
         practice, flagged_skill = NO_PRACTICE, None
         # Counted here, because the detector only remembers a limited number of skills.
         tries: Counter[str] = Counter()
         for attempt in sequence.attempts:
+            if not attempt.skill:
+                continue
             practice = practice.after(attempt.skill, correct=attempt.correct, norms=norms)
             tries[attempt.skill] += 1
             standing = Standing(attempt.skill, practice, norms)
