@@ -169,6 +169,11 @@ def _words(text: str) -> tuple[str, ...]:
     return tuple(word.strip() for word in text.split(",") if word.strip())
 
 
+def _host_names(text: str) -> tuple[str, ...]:
+    """Parse patterns for Django's `ALLOWED_HOSTS`, which accepts any text and then matches no request."""
+    return tuple(map(_matching(r"\*|[\w.-]+|\[[0-9A-Fa-f:.]+\]"), _words(text)))
+
+
 def _networks(text: str) -> tuple[str, ...]:
     return tuple(str(ipaddress.ip_network(word)) for word in _words(text))
 
@@ -228,7 +233,6 @@ def _matching(pattern: str) -> Callable[[str], str]:
 
 BOOLEAN = Kind(_boolean, "true or false")
 ADDRESS = Kind(_address, "HOST:PORT")
-WORDS = Kind(_words, "words separated by commas")
 # Only a shell expands `~`. Taken literally, it would put the data into a folder named `~` inside the checkout.
 FOLDER = Kind(lambda text: Path(_matching(r"(?s)[^~].*")(text)), "a folder, written without `~`")
 SECRET = Kind(_matching(r"[^\s]{32,}"), "at least 32 characters without a space")
@@ -256,7 +260,7 @@ class Environment:
     debug: bool = _variable("DEBUG", BOOLEAN, "false", "Django's debug pages. Never in production.")
     allowed_hosts: tuple[str, ...] = _variable(
         "ALLOWED_HOSTS",
-        WORDS,
+        Kind(_host_names, "names such as gaia.example, without a scheme or port, separated by commas"),
         "localhost,127.0.0.1,[::1]",
         "Host names the site answers to; `up` adds its own address.",
     )

@@ -76,6 +76,7 @@ INVALID_VALUES = {
     "LOG_FORMAT": "xml",
     "METRICS_ADDR": "9100",
     "OTEL_EXPORTER_OTLP_ENDPOINT": "collector:4318",
+    "ALLOWED_HOSTS": "https://gaia.example",
     "STATIC_HASHED": "perhaps",
     "DATABASE_URL": "mysql://root@localhost/gaia",
     "DATABASE_POOL_MAX": "2",
@@ -112,12 +113,11 @@ INVALID_VALUES = {
     "XAPI_LRS_ENABLED": "sometimes",
     "XAPI_KEPT": "for ever",
 }
-UNVALIDATED = {"ALLOWED_HOSTS"}
 REFUSED = {name: value for name, value in INVALID_VALUES.items() if value}
 
 
-def test_invalid_value_cases_cover_every_validated_variable() -> None:
-    assert set(INVALID_VALUES) | UNVALIDATED == {variable.name for variable in variables()}
+def test_invalid_value_cases_cover_every_variable() -> None:
+    assert set(INVALID_VALUES) == {variable.name for variable in variables()}
 
 
 @pytest.mark.parametrize(("name", "value"), REFUSED.items(), ids=REFUSED)
@@ -133,6 +133,12 @@ def test_invalid_value_error_names_the_variable_and_allowed_values(
     assert str(refusal.value).startswith(f"{name} is ")
     assert f"Allowed: {declared.kind.allowed}." in str(refusal.value)
     assert (value in str(refusal.value)) is not declared.secret
+
+
+def test_allowed_hosts_may_be_any_of_djangos_patterns(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ALLOWED_HOSTS", "gaia.example, .school.example,10.0.0.1,[::1],*")
+
+    assert load(folder).allowed_hosts == ("gaia.example", ".school.example", "10.0.0.1", "[::1]", "*")
 
 
 def test_an_empty_value_counts_as_not_set(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
