@@ -251,8 +251,8 @@ async def test_ingest_is_503_while_the_missing_partition_cannot_be_created(
     await forget_days()
     monkeypatch.setattr(partitions, "DDL_LOCK_TIMEOUT", "50ms")
 
-    with psycopg.connect(_conninfo()) as reader:
-        reader.execute("SELECT count(*) FROM usability_metrics")
+    with psycopg.connect(_conninfo()) as maintenance:
+        maintenance.execute("LOCK TABLE ONLY usability_metrics IN SHARE UPDATE EXCLUSIVE MODE")
         with pytest.raises(Problem) as refused:
             await send_batch(ingest, metric())
 

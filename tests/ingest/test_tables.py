@@ -119,14 +119,26 @@ def test_two_processes_can_create_the_same_partition_at_once(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_partition_is_not_created_behind_a_long_reader(
+def test_partition_is_created_beside_a_long_reader(native_days: None) -> None:
+    day = TODAY + dt.timedelta(days=300)
+
+    try:
+        with transaction.atomic():
+            UsabilityMetric.objects.count()
+            assert run_concurrently(partitions.create_days, [day]).result(20) == [day]
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute(f"DROP TABLE IF EXISTS {partitions.partition_name(day)}")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_creating_a_partition_gives_up_behind_long_maintenance(
     native_days: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every other query on the metrics would queue behind the waiting lock."""
     monkeypatch.setattr(partitions, "DDL_LOCK_TIMEOUT", "10ms")
 
-    with transaction.atomic():
-        UsabilityMetric.objects.count()
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("LOCK TABLE ONLY usability_metrics IN SHARE UPDATE EXCLUSIVE MODE")
         error = run_concurrently(partitions.create_days, [TODAY + dt.timedelta(days=300)]).exception(20)
 
     assert isinstance(error.__cause__, LockNotAvailable)

@@ -25,9 +25,9 @@ DAYS_AHEAD = 7
 RETENTION_DAYS = 90
 OVERDUE_DAYS = 2  # longer than any backup, which also keeps an expired day from being dropped
 COMPRESS_AFTER_DAYS = 8
-# Creating or dropping a partition briefly locks the whole table. While that lock waits for a long reader,
-# such as a backup, every later query waits too, including detection's. Together, these timeouts stay below a
-# worker's lease.
+# Dropping a partition briefly locks the whole table. While that lock waits for a long reader, such as a backup,
+# every later query waits too, including detection's. Creating one waits only for maintenance, such as ANALYZE.
+# Together, these timeouts stay below a worker's lease.
 DDL_LOCK_TIMEOUT = "2s"
 DROP_LOCK_TIMEOUT = "500ms"
 SUMMARY_LOCK_TIMEOUT = "200ms"
@@ -111,13 +111,25 @@ def create_days(days: list[dt.date], *, db: BaseDatabaseWrapper = connection) ->
 
 
 def _create_day(day: dt.date, db: BaseDatabaseWrapper) -> None:
-    """Create one day's partition in its own transaction. Safe when two processes try at once."""
-    after = day + dt.timedelta(days=1)
+    """Create one day's partition in its own transaction. Safe when two processes try at once.
+
+    Unlike CREATE TABLE … PARTITION OF, attaching a table neither waits for readers nor blocks ingest.
+    """
+    name, after = partition_name(day), day + dt.timedelta(days=1)
     with transaction.atomic(using=db.alias), db.cursor() as cursor:
         cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DDL_LOCK_TIMEOUT])
         cursor.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
+        if day in existing_days(db):
+            return
+        # A partition would inherit the tablespace.
         cursor.execute(
-            f"CREATE TABLE IF NOT EXISTS {partition_name(day)} PARTITION OF {TABLE}"
+            "SELECT set_config('default_tablespace', spcname, true) FROM pg_class"
+            " JOIN pg_tablespace t ON t.oid = reltablespace WHERE pg_class.oid = to_regclass(%s)",
+            [TABLE],
+        )
+        cursor.execute(f"CREATE TABLE {name} (LIKE {TABLE} INCLUDING ALL EXCLUDING INDEXES)")
+        cursor.execute(
+            f"ALTER TABLE {TABLE} ATTACH PARTITION {name}"
             f" FOR VALUES FROM ('{day} 00:00:00Z') TO ('{after} 00:00:00Z')"
         )
 

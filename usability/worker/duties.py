@@ -316,7 +316,7 @@ def upkeep(now: dt.datetime) -> int:
     steps = (
         lambda: erase_gone(since=now - CONCLUSIONS_KEPT),
         lambda: queue.forget_old(now),
-        # These come last, because a long query of the metrics can lock them out.
+        # These come last, because a long query or maintenance of the metrics can lock them out.
         lambda: len(partitions.ensure_partitions(today)),
         lambda: len(partitions.drop_expired(today)),
         hours.drop_expired,
