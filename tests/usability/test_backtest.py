@@ -91,17 +91,18 @@ def test_streaming_metrics_disables_the_servers_tcp_user_timeout(room, lesson):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_streaming_metrics_disables_the_idle_timeout_only_in_the_copy_transaction(room, lesson, monkeypatch):
-    limit = "current_setting('idle_in_transaction_session_timeout')"
+@pytest.mark.parametrize("name", ["idle_in_transaction_session_timeout", "statement_timeout"])
+def test_streaming_metrics_disables_a_timeout_only_in_the_copy_transaction(room, lesson, monkeypatch, name):
+    limit = f"current_setting('{name}')"
     monkeypatch.setattr(rows, "_SELECT", rows._SELECT.replace("coalesce(session_id, '')", limit))
     with connection.cursor() as cursor:
-        cursor.execute("SET idle_in_transaction_session_timeout = '1h'")
+        cursor.execute(f"SET {name} = '1h'")
         try:
             (chunk,) = rows.observations(room.pk, lesson.begin, lesson.begin + MINUTE)
             cursor.execute(f"SELECT {limit}")
             assert (chunk[0].session_id, *cursor.fetchone()) == ("0", "1h")
         finally:
-            cursor.execute("RESET idle_in_transaction_session_timeout")
+            cursor.execute(f"RESET {name}")
 
 
 def test_backtest_reads_the_same_observations_as_the_worker(room, lesson):

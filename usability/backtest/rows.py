@@ -73,6 +73,8 @@ def observations(
         # take that for a dead client.
         cursor.execute("SET LOCAL tcp_user_timeout = 0")
         cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+        # The COPY lasts as long as the replay, however quickly the server finds the rows.
+        cursor.execute("SET LOCAL statement_timeout = 0")
         # Use psycopg's own cursor, because under DEBUG Django's wrapper accepts no parameters for COPY.
         with cursor.cursor.copy(_SELECT, parameters) as copy:
             for block in copy:
