@@ -883,6 +883,17 @@ def test_backtest_of_a_deleted_profile_fails_with_an_error(room, lesson, operato
     assert "profile" in row.error
 
 
+def test_backtest_of_a_deleted_class_fails_with_an_error_that_says_so(room, other_room, lesson, operator):
+    row = queue.ask(spec_for(other_room, lesson), who=operator)
+    other_room.delete()
+
+    queue.run_next(processes=1)
+
+    row.refresh_from_db()
+    assert row.state == RunState.FAILED
+    assert "has been deleted" in row.error
+
+
 # ---------------------------------------------------------------- versions of profiles
 
 

@@ -31,7 +31,7 @@ from usability.backtest.compare import (
     matched,
 )
 from usability.backtest.replay import Outcome, Raised, replay
-from usability.backtest.spec import BackTestSpec, version_of
+from usability.backtest.spec import BackTestSpec, SpecError, version_of
 from usability.kinds import AlertState, ProfileState
 from usability.models import Classroom, DetectorProfile, Intervention, TeacherDashboardAlert
 from usability.policies import RoomPolicy, from_ms, room_policies, roster_at, to_ms
@@ -165,7 +165,7 @@ def replay_unit(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Progress
         str(classroom_id),
         _collect_bins(chunks, bins, spec.app_name),
         [policies[side] for side in sides],
-        time_zone=Classroom.objects.get(pk=classroom_id).school.time_zone,
+        time_zone=_classroom(classroom_id).school.time_zone,
         until=spec.until,
         app_name=spec.app_name,
     )
@@ -187,7 +187,7 @@ def replay_unit(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Progress
 
 def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
     """Return the classroom's present and candidate policies, both with the roster at the start of the period."""
-    now, classroom = timezone.now(), Classroom.objects.get(pk=classroom_id)
+    now, classroom = timezone.now(), _classroom(classroom_id)
     roster = roster_at(classroom, spec.since)
     # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
     roster |= rows.active_besides(roster, classroom_id, spec.since, spec.until)
@@ -197,6 +197,13 @@ def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPo
         )
         for side, trying in ((PRESENT, None), (CANDIDATE, version_of(spec, classroom)))
     }
+
+
+def _classroom(classroom_id: uuid.UUID) -> Classroom:
+    """Return the classroom. Raises `SpecError` if it was deleted after the back-test was requested."""
+    if classroom := Classroom.objects.filter(pk=classroom_id).first():
+        return classroom
+    raise SpecError([("classroom", "one of the classes has been deleted; start a back-test without it")])
 
 
 def _collect_bins(chunks: Iterator[Any], bins: set[int], app_name: str) -> Iterator[Any]:
