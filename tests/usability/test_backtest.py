@@ -25,6 +25,7 @@ from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings
 
 from tests.detection.lesson import START_MS, Pupil
 from tests.locks import run_concurrently, until_waited_for
+from tests.polling import eventually
 from usability import selectors, services
 from usability.backtest import queue, rows, shadow
 from usability.backtest.compare import Label, Tally, difference, matched
@@ -825,6 +826,24 @@ def test_backtest_that_is_still_counting_its_metrics_is_not_abandoned(
     queue.run_next(processes=1)
 
     assert states == {RunState.RUNNING}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_backtest_without_progress_still_updates_its_row(committed, room, lesson, operator, monkeypatch):
+    row = queue.ask(spec_for(room, lesson), who=operator)
+
+    def run_slowly(spec, **_how):
+        began = timezone.now()
+        eventually(BackTest.objects.filter(updated_at__gt=began).exists)
+        return run(spec)
+
+    monkeypatch.setattr(queue, "HEARTBEAT_EVERY_S", 0.01)
+    monkeypatch.setattr(queue, "run", run_slowly)
+
+    queue.run_next(processes=1)
+
+    row.refresh_from_db()
+    assert row.state == RunState.DONE
 
 
 def test_the_limit_applies_to_queued_back_tests_and_shadow_counts(room, lesson, operator, monkeypatch):

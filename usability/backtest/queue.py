@@ -2,10 +2,13 @@
 
 import datetime as dt
 import logging
+import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
-from django.db import transaction
+from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
 from usability.access import person
@@ -20,9 +23,9 @@ from usability.services.pupil_data import erase_late_examples
 log = logging.getLogger("gaia.backtest")
 
 UNFINISHED_MAX = 10
-# A run regularly reports its progress. One that has been silent for this long is assumed to have lost its
-# process.
+# A run regularly updates its row. One that has been silent for this long is assumed to have lost its process.
 SILENT = dt.timedelta(seconds=60)
+HEARTBEAT_EVERY_S = 10.0
 PROGRESS_EVERY_S = 0.5
 KEPT = dt.timedelta(days=180)
 
@@ -50,7 +53,8 @@ def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
     try:
         spec = from_json(row.wish)
         total = _count_metrics(row, spec)
-        result = run(spec, processes=processes, limit_s=limit_s, on_progress=_ProgressWriter(row))
+        with _heartbeat(row, limit_s):
+            result = run(spec, processes=processes, limit_s=limit_s, on_progress=_ProgressWriter(row))
     except TooLongError:
         late = f"The back-test took more than {limit_s:g} s. Choose a shorter period or fewer classes."
         _finish(row, RunState.FAILED, error=late)
@@ -76,6 +80,27 @@ def _count_metrics(row: BackTest, spec: BackTestSpec) -> int:
         total += 2 * rows.count_of(classroom_id, spec.since, spec.until)
         BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
     return total
+
+
+@contextmanager
+def _heartbeat(row: BackTest, limit_s: float) -> Iterator[None]:
+    """Keep the row from falling silent, since a class with costly metrics can go minutes without any progress.
+
+    The heartbeat ends after `limit_s`, so that a run that hangs cannot hold up the queue forever.
+    """
+    ended, deadline_s = threading.Event(), time.monotonic() + limit_s
+
+    def beat() -> None:
+        while not ended.wait(HEARTBEAT_EVERY_S) and time.monotonic() < deadline_s:
+            with suppress(DatabaseError):
+                BackTest.objects.filter(pk=row.pk).update(updated_at=timezone.now())
+            connection.close()
+
+    threading.Thread(target=beat, daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
 
 
 def _claim_next() -> BackTest | None:
