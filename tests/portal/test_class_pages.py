@@ -14,7 +14,7 @@ from django.template.loader import render_to_string
 from django.urls import reverse
 from django.utils import timezone
 
-from usability import services
+from usability import selectors, services
 from usability.detection.policy import to_dict
 from usability.models import (
     ClassroomMetricsSnapshot,
@@ -234,6 +234,26 @@ def test_trends_of_an_archived_class_do_not_add_a_day_for_work_until_midnight(as
     found = page_of(as_alice, classroom, "trends", period="days").context["found"]
 
     assert found.spans[-1].starts_on == dt.date(2026, 6, 7)
+
+
+def test_only_a_students_last_rating_of_a_day_counts(alice, classroom):
+    Student.objects.bulk_create([Student(student_id=f"s-{n}") for n in (3, 4)])
+    noon = (timezone.now() - 3 * DAY).replace(hour=12, minute=0)
+    given = [("s-0", 1, 0)] * 30 + [("s-0", 2, 0), ("s-0", 4, 1), *((f"s-{n}", 5, 0) for n in (1, 2, 3, 4))]
+    for number, (student_id, stars, day) in enumerate(given):
+        SatisfactionRating.objects.create(
+            classroom=classroom,
+            student_id=student_id,
+            app_name="maths",
+            session_id=str(number),
+            rating=stars,
+            created_at=noon + dt.timedelta(days=day, seconds=number),
+        )
+
+    found = selectors.trends(classroom.pk, who=alice, since=noon - DAY, until=noon + 2 * DAY, step="day")
+
+    assert [one.counts for one in found.ratings] == [(0, 1, 0, 1, 4)]
+    assert [(one.ratings, one.average_rating) for one in found.spans if one.ratings] == [(5, 4.4), (1, None)]
 
 
 def test_ratings_are_shown_only_when_there_are_enough(as_alice, classroom, history):

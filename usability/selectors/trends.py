@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count, F, Max, Q, Sum
+from django.db.models import F, Max, Q, Sum
 
 from usability import access
 from usability.detection.kinds import Severity
@@ -29,7 +29,6 @@ from usability.models import (
     ClassroomMetricsSnapshot,
     Enrollment,
     Intervention,
-    SatisfactionRating,
     TeacherDashboardAlert,
     UnhelpedMoment,
 )
@@ -96,7 +95,10 @@ class SignalFamily:
 
 @dataclass(frozen=True, slots=True)
 class Ratings:
-    """The ratings of one app: how many gave each of 1 to 5 stars. Not reported for fewer than five ratings."""
+    """The ratings of one app: how many gave each of 1 to 5 stars. Not reported for fewer than five ratings.
+
+    Only each student's last rating of a day counts.
+    """
 
     app_name: str
     count: int
@@ -171,6 +173,13 @@ def trends(
 _IS_MEDIUM_OR_WORSE = "event_type <> 'reference' AND severity <> 'low'"
 # Imported metrics never went through the detectors, so they would look like lessons without any signal.
 _IS_WATCHED = "NOT snapshot_data ? 'is_imported'"
+# A page chooses its own session ids, so one student could otherwise outvote the class.
+_DAILY_RATINGS = """(
+  SELECT DISTINCT ON (student_id, app_name, day) app_name, rating, created_at
+  FROM satisfaction_ratings, width_bucket(created_at, %(mornings)s::timestamptz[]) AS day
+  WHERE classroom_id = %(room)s AND created_at >= %(since)s AND created_at < %(until)s
+  ORDER BY student_id, app_name, day, created_at DESC, id DESC
+) AS latest"""
 _SPANS = f"""
 WITH spans AS (
   SELECT * FROM unnest(%(days)s::date[]) WITH ORDINALITY AS one (starts_on, span)
@@ -200,8 +209,7 @@ WITH spans AS (
   WHERE a.classroom_id = %(room)s AND i.at >= %(since)s AND i.at < %(until)s GROUP BY 1
 ), ratings AS (
   SELECT width_bucket(created_at, %(begins)s::timestamptz[]) AS span, avg(rating)::float AS mean, count(*) AS n
-  FROM satisfaction_ratings
-  WHERE classroom_id = %(room)s AND created_at >= %(since)s AND created_at < %(until)s GROUP BY 1
+  FROM {_DAILY_RATINGS} GROUP BY 1
 ), errors AS (
   SELECT width_bucket(window_start, %(begins)s::timestamptz[]) AS span,
          sum(error_rate * answers) / sum(answers) AS error_rate
@@ -223,22 +231,28 @@ LEFT JOIN ratings USING (span) LEFT JOIN errors USING (span) ORDER BY span
 def _spans(
     classroom: Classroom, since: dt.datetime, until: dt.datetime, step: str, pupils: int
 ) -> list[Week]:
-    """Return one `Week` for each day or week of the period.
+    """Return one `Week` for each day or week of the period."""
+    with connection.cursor() as cursor:
+        cursor.execute(_SPANS, _period_params(classroom, since, until, 7 if step == WEEK else 1))
+        rows = cursor.fetchall()
+    return [_span(*row, pupils=pupils) for row in rows]
 
-    The boundaries are computed here and passed to the query, because PostgreSQL has its own time zone
-    database, which lacks some zone names and interprets others differently.
+
+def _period_params(
+    classroom: Classroom, since: dt.datetime, until: dt.datetime, length: int
+) -> dict[str, Any]:
+    """Return the query parameters for a period that is divided into spans of `length` days.
+
+    The boundaries are computed here, because PostgreSQL has its own time zone database, which lacks some zone
+    names and interprets others differently.
     """
-    zone, length = zone_of(classroom.school.time_zone), 7 if step == WEEK else 1
+    zone = zone_of(classroom.school.time_zone)
     first, last = since.astimezone(zone).date(), until.astimezone(zone).date()
     first -= dt.timedelta(days=first.weekday() % length)
     days = [first + dt.timedelta(days=n) for n in range((last - first).days + 1)]
     mornings = [dt.datetime.combine(day, dt.time(), zone) for day in days]
     params = {"room": classroom.pk, "since": since, "until": until, "mornings": mornings, "length": length}
-    params |= {"days": days[::length], "begins": mornings[::length]}
-    with connection.cursor() as cursor:
-        cursor.execute(_SPANS, params)
-        rows = cursor.fetchall()
-    return [_span(*row, pupils=pupils) for row in rows]
+    return params | {"days": days[::length], "begins": mornings[::length]}
 
 
 def _span(
@@ -450,10 +464,14 @@ def _families(
 
 
 def _ratings(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> Iterator[Ratings]:
-    rows = SatisfactionRating.objects.filter(classroom=classroom, created_at__gte=since, created_at__lt=until)
     by_app: dict[str, list[int]] = {}
-    for row in rows.values("app_name", "rating").annotate(n=Count("id")).order_by("app_name", "rating"):
-        by_app.setdefault(row["app_name"], [0] * 5)[row["rating"] - 1] = row["n"]
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT app_name, rating, count(*) FROM {_DAILY_RATINGS} GROUP BY 1, 2 ORDER BY 1",  # noqa: S608 - constants alone
+            _period_params(classroom, since, until, 1),
+        )
+        for app_name, stars, count in cursor.fetchall():
+            by_app.setdefault(app_name, [0] * 5)[stars - 1] = count
     for app_name, counts in by_app.items():
         total = sum(counts)
         if total >= GROUP_MIN:
