@@ -223,6 +223,70 @@ def test_saving_a_candidate_drops_nul_from_its_note(operator, classroom, wrong_a
     assert DetectorProfile.objects.get().note == "quieter"
 
 
+def test_cancelled_backtest_is_not_run_and_its_open_pages_leave(operator, classroom, wrong_answers):
+    address = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
+    key = BackTest.objects.get().pk
+    cancel = reverse("admin:usability_backtest_cancel", args=[key])
+    assert cancel in operator.get(address).text
+
+    assert "was cancelled" in operator.post(cancel, follow=True).text
+
+    assert not queue.run_next(processes=1)
+    assert LogEntry.objects.latest("pk").is_deletion()
+    polled = operator.get(reverse("admin:usability_backtest_state", args=[key]))
+    assert polled["HX-Redirect"] == reverse("admin:usability_backtest_changelist")
+
+
+def test_backtest_that_has_ended_cannot_be_cancelled(operator, classroom, wrong_answers):
+    operator.post(reverse(ADD), asked(classroom, wrong_answers))
+    queue.run_next(processes=1)
+    cancel = reverse("admin:usability_backtest_cancel", args=[BackTest.objects.get().pk])
+
+    assert "has already ended" in operator.post(cancel, follow=True).text
+    assert BackTest.objects.get().result
+
+
+@pytest.mark.parametrize(
+    ("is_own", "more", "status"), [(True, "add", 302), (False, "add", 403), (False, "delete", 302)]
+)
+def test_cancelling_somebody_elses_backtest_takes_the_delete_permission(
+    operator, alice, classroom, wrong_answers, is_own, more, status
+):
+    address = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
+    user = User.objects.get(username="operator")
+    User.objects.filter(pk=user.pk).update(is_superuser=False)
+    user.user_permissions.set(Permission.objects.filter(codename__in=("view_backtest", f"{more}_backtest")))
+    BackTest.objects.update(created_by=user if is_own else alice)
+    cancel = reverse("admin:usability_backtest_cancel", args=[BackTest.objects.get().pk])
+
+    assert (cancel in operator.get(address).text) is (status == 302)
+    assert operator.post(cancel).status_code == status
+    assert BackTest.objects.exists() is (status == 403)
+
+
+def test_backtest_without_metrics_says_so_instead_of_finding_no_difference(operator, classroom):
+    address = operator.post(reverse(ADD), asked(classroom, timezone.now()))["Location"]
+    queue.run_next(processes=1)
+
+    page = operator.get(address).text
+
+    assert "No metrics to replay" in page
+    assert "0 new" not in page + operator.get(reverse("admin:usability_backtest_changelist")).text
+    assert "Save version" not in page
+
+
+def test_backtest_whose_class_is_gone_does_not_offer_to_save_for_every_class(
+    operator, classroom, wrong_answers
+):
+    address = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
+    queue.run_next(processes=1)
+    assert "Save version" in operator.get(address).text
+
+    classroom.delete()
+
+    assert "Save version" not in operator.get(address).text
+
+
 def test_teacher_cannot_open_or_request_a_backtest(as_alice, classroom, wrong_answers):
     assert as_alice.get(reverse(ADD)).status_code == 302
     assert as_alice.post(reverse(ADD), asked(classroom, wrong_answers)).status_code == 302

@@ -3,6 +3,7 @@
 import datetime as dt
 import itertools
 import json
+import multiprocessing
 import os
 import pickle
 import signal
@@ -30,7 +31,7 @@ from usability import selectors, services
 from usability.backtest import queue, rows, shadow
 from usability.backtest.compare import Label, Tally, difference, matched
 from usability.backtest.replay import Outcome, Raised, Replay
-from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, labels_of, policies_of, run
+from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, labels_of, policies_of, replay_unit, run
 from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters, version_of
 from usability.detection.budget import Controls
 from usability.detection.policy import REFERENCE, from_dict, to_dict
@@ -567,6 +568,24 @@ def test_parallel_backtest_gives_the_same_result_as_a_serial_one(committed, room
     assert told[-1] == 88
 
 
+@pytest.mark.django_db(transaction=True)
+def test_run_that_is_stopped_does_not_wait_for_its_processes(committed, room, lesson, monkeypatch):
+    monkeypatch.setattr("usability.backtest.run._is_small", lambda _spec: False)
+    children = set()
+
+    def stop(_done):
+        children.update(multiprocessing.active_children())
+        raise InterruptedError
+
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("LOCK TABLE usability_metrics")  # so that no replay can end
+        with pytest.raises(InterruptedError):
+            run(spec_for(room, lesson), processes=2, on_progress=stop)
+
+        assert children
+        eventually(lambda: not children.intersection(multiprocessing.active_children()))
+
+
 STOPPED_WITH_A_POOL = """
 import multiprocessing, os, signal
 from concurrent.futures import ProcessPoolExecutor
@@ -844,6 +863,27 @@ def test_backtest_without_progress_still_updates_its_row(committed, room, lesson
 
     row.refresh_from_db()
     assert row.state == RunState.DONE
+
+
+def test_cancelled_backtest_stops_at_its_next_progress_and_the_next_one_runs(
+    room, other_room, lesson, operator, monkeypatch
+):
+    both = replace(spec_for(room, lesson), classroom_ids=(room.pk, other_room.pk))
+    cancelled, following = queue.ask(both, who=operator), queue.ask(spec_for(room, lesson), who=operator)
+    replayed = []
+
+    def cancelled_meanwhile(spec, unit, *more):
+        replayed.append(unit)
+        queue.cancel(cancelled)
+        return replay_unit(spec, unit, *more)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("usability.backtest.run.replay_unit", cancelled_meanwhile)
+        assert queue.run_next(processes=1)
+    assert queue.run_next(processes=1)
+
+    assert len(replayed) == 1
+    assert list(BackTest.objects.values_list("pk", "state")) == [(following.pk, RunState.DONE)]
 
 
 def test_the_limit_applies_to_queued_back_tests_and_shadow_counts(room, lesson, operator, monkeypatch):

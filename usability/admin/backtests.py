@@ -13,6 +13,7 @@ from django import forms
 from django.conf import settings
 from django.contrib import admin, messages
 from django.contrib.admin.models import LogEntry
+from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.shortcuts import get_object_or_404, render
@@ -21,6 +22,7 @@ from django.utils import timezone
 from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
 from django.views.decorators.http import require_POST
+from django_htmx.http import HttpResponseClientRedirect
 
 from gaia_site.admin_site.window import Window, distinct_values
 from gaia_site.keys import principal_in_admin
@@ -29,7 +31,7 @@ from usability.admin.profiles import warn_of_lost_changes
 from usability.backtest import queue
 from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError
-from usability.kinds import ProfileState, RunState
+from usability.kinds import ProfileState
 from usability.models import App, BackTest, ClassroomMetricsSnapshot, DetectorProfile
 from usability.policies import PRESETS
 from usability.portal import why, words
@@ -157,10 +159,11 @@ class BackTestAdmin(Window):
         return request.user.has_perm("usability.add_backtest")
 
     def get_urls(self) -> list[Any]:
-        """Add the URLs of the progress fragment and of saving the tested parameters."""
+        """Add the URLs of the progress fragment, of cancelling, and of saving the tested parameters."""
         view = self.admin_site.admin_view
         return [
             path("<uuid:key>/state/", view(self.state_view), name="usability_backtest_state"),
+            path("<uuid:key>/cancel/", view(self.cancel_view), name="usability_backtest_cancel"),
             path("<uuid:key>/save/", view(self.save_view), name="usability_backtest_save"),
             *super().get_urls(),
         ]
@@ -217,14 +220,35 @@ class BackTestAdmin(Window):
             raise Http404(object_id) from None
         row = self._row(request, key)
         return self.page(
-            request, "admin/usability/backtest/result.html", str(row).capitalize(), **_result_context(row)
+            request,
+            "admin/usability/backtest/result.html",
+            str(row).capitalize(),
+            **_result_context(request, row),
         )
 
     def state_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """Render the part of the result page that is polled during the run."""
-        return render(
-            request, "admin/usability/backtest/_state.html", _result_context(self._row(request, key))
-        )
+        if (
+            self.has_view_permission(request) and not BackTest.objects.filter(pk=key).exists()
+        ):  # it was cancelled
+            return HttpResponseClientRedirect(self.list_or_index_address(request))
+        row = self._row(request, key)
+        return render(request, "admin/usability/backtest/_state.html", _result_context(request, row))
+
+    @method_decorator(require_POST)
+    def cancel_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
+        """Cancel an unfinished back-test, which deletes it."""
+        row = self._row(request, key)
+        if not _may_cancel(request, row):
+            raise PermissionDenied
+        try:
+            with transaction.atomic():
+                queue.cancel(row)
+                self.log_deletions(request, [row])
+        except UsabilityError as refusal:
+            return self._redirect_with_error(request, refusal)
+        messages.success(request, f"The {row} was cancelled.")
+        return HttpResponseRedirect(self.list_or_index_address(request))
 
     @method_decorator(require_POST)
     def save_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
@@ -280,6 +304,8 @@ class BackTestAdmin(Window):
     def outcome(self, row: BackTest) -> str:
         if row.result is None:
             return row.error or "–"
+        if not row.result["metrics"]:
+            return "no metrics"
         found = row.result["difference"]
         return f"{found['new']} new, {found['lost']} lost, {found['moved']} moved"
 
@@ -295,13 +321,18 @@ def _base_version(spec: BackTestSpec, classroom_id: str) -> DetectorProfile | No
 FAMILY_ORDER = tuple(words.FAMILIES)
 
 
-def _result_context(row: BackTest) -> dict[str, Any]:
+def _may_cancel(request: HttpRequest, row: BackTest) -> bool:
+    return row.created_by == request.user or request.user.has_perm("usability.delete_backtest")
+
+
+def _result_context(request: HttpRequest, row: BackTest) -> dict[str, Any]:
     """Return the template context for the result page and its fragment."""
     spec = row.wish
     names = {str(one.pk): label_of(one) for one in CLASSES.filter(pk__in=spec["classrooms"])}
     context: dict[str, Any] = {
         "row": row,
-        "is_unfinished": row.state in (RunState.QUEUED, RunState.RUNNING),
+        "is_unfinished": row.state in queue.UNFINISHED,
+        "may_cancel": _may_cancel(request, row),
         "is_detecting": settings.GAIA.frustration_detection_enabled,
         "since": parse_datetime(spec["since"]),
         "until": parse_datetime(spec["until"]),

@@ -4,7 +4,7 @@ import datetime as dt
 import logging
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -28,19 +28,31 @@ SILENT = dt.timedelta(seconds=60)
 HEARTBEAT_EVERY_S = 10.0
 PROGRESS_EVERY_S = 0.5
 KEPT = dt.timedelta(days=180)
+UNFINISHED = (RunState.QUEUED, RunState.RUNNING)
+
+
+class _Cancelled(Exception):
+    """The row of the running back-test has been deleted."""
 
 
 def ask(spec: BackTestSpec, *, who: Any) -> BackTest:
     """Queue a back-test. Raises `Conflict` if too many are unfinished."""
-    if BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING]).count() >= UNFINISHED_MAX:
+    if BackTest.objects.filter(state__in=UNFINISHED).count() >= UNFINISHED_MAX:
         raise Conflict(f"{UNFINISHED_MAX} back-tests are already queued. Try again when some have finished.")
     return BackTest.objects.create(created_by=person(who), wish=spec.as_json())
+
+
+def cancel(row: BackTest) -> None:
+    """Delete an unfinished back-test. A run stops when it next reports progress. Raises `Conflict` if it has ended."""
+    deleted, _ = BackTest.objects.filter(pk=row.pk, state__in=UNFINISHED).delete()
+    if not deleted:
+        raise Conflict("The back-test has already ended.")
 
 
 def is_waiting(now: dt.datetime) -> bool:
     """Return whether a back-test is queued and none is running, after failing any run whose process has died."""
     _fail_silent(now)
-    unfinished = BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING])
+    unfinished = BackTest.objects.filter(state__in=UNFINISHED)
     states = set(unfinished.values_list("state", flat=True))
     return states == {RunState.QUEUED}
 
@@ -55,6 +67,8 @@ def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
         total = _count_metrics(row, spec)
         with _heartbeat(row, limit_s):
             result = run(spec, processes=processes, limit_s=limit_s, on_progress=_ProgressWriter(row))
+    except _Cancelled:
+        log.info("backtest_cancelled", extra={"backtest": str(row.pk)})
     except TooLongError:
         late = f"The back-test took more than {limit_s:g} s. Choose a shorter period or fewer classes."
         _finish(row, RunState.FAILED, error=late)
@@ -78,12 +92,12 @@ def _count_metrics(row: BackTest, spec: BackTestSpec) -> int:
     total = 0
     for classroom_id in spec.classroom_ids:
         total += 2 * rows.count_of(classroom_id, spec.since, spec.until)
-        BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
+        _report(row, metrics_total=total)
     return total
 
 
 @contextmanager
-def _heartbeat(row: BackTest, limit_s: float) -> Iterator[None]:
+def _heartbeat(row: BackTest, limit_s: float) -> Generator[None]:
     """Keep the row from falling silent, since a class with costly metrics can go minutes without any progress.
 
     The heartbeat ends after `limit_s`, so that a run that hangs cannot hold up the queue forever.
@@ -106,7 +120,7 @@ def _heartbeat(row: BackTest, limit_s: float) -> Iterator[None]:
 def _claim_next() -> BackTest | None:
     with transaction.atomic():
         # Lock all unfinished rows, so that a concurrent caller waits and then finds this one running.
-        held = BackTest.objects.select_for_update().filter(state__in=[RunState.QUEUED, RunState.RUNNING])
+        held = BackTest.objects.select_for_update().filter(state__in=UNFINISHED)
         unfinished = list(held.order_by("created_at", "id"))
         if {one.state for one in unfinished} != {RunState.QUEUED}:
             return None
@@ -145,7 +159,12 @@ class _ProgressWriter:
         at_s = time.monotonic()
         if at_s - self._written_s >= PROGRESS_EVERY_S:
             self._written_s = at_s
-            BackTest.objects.filter(pk=self._row.pk).update(metrics_done=done, updated_at=timezone.now())
+            _report(self._row, metrics_done=done)
+
+
+def _report(row: BackTest, **progress: int) -> None:
+    if not BackTest.objects.filter(pk=row.pk).update(updated_at=timezone.now(), **progress):
+        raise _Cancelled
 
 
 def _finish(row: BackTest, state: RunState, **fields: Any) -> None:

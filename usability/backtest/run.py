@@ -43,7 +43,10 @@ BINS_AN_HOUR = 12
 SERIAL_METRICS_MAX = 50_000
 
 type ProgressCallback = Callable[[int], None]
-"""A progress callback. It receives the number of metrics replayed so far, counted once per policy."""
+"""A progress callback. It receives the number of metrics replayed so far, counted once per policy.
+
+It may raise an exception to stop the run.
+"""
 
 
 class TooLongError(Exception):
@@ -135,8 +138,9 @@ def _run_in_processes(
                 ended, waiting = wait(waiting, timeout=POLL_S, return_when=FIRST_COMPLETED)
                 on_progress(shared.value)
                 results += [one.result() for one in ended]
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)
+        except BaseException:
+            pool.terminate_workers()  # or the units in progress would be replayed to their end
+            raise
     return results
 
 
