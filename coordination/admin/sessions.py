@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
-from django.db.models import Case, IntegerField, QuerySet, Value, When
+from django.db.models import Case, IntegerField, Q, QuerySet, Value, When
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
@@ -306,6 +306,7 @@ class SessionAdmin(Window):
             warning="Their tasks go back to the queue now, each using up a retry. A task with no retries "
             "left fails permanently. Their locks are released. They get no new tasks until resumed.",
             verb="Mark as failed",
+            applies_to=~Q(status__in=("failed", "offline")),
         )
         if isinstance(reason, HttpResponse):
             return reason

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from django.contrib import admin, messages
 from django.contrib.postgres.expressions import ArraySubquery
-from django.db.models import OuterRef, QuerySet
+from django.db.models import OuterRef, Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html, format_html_join
@@ -18,7 +18,7 @@ from coordination import selectors, services
 from coordination.access import Caller
 from coordination.admin.window import ROWS_MAX, Window, badge, cluster_trouble, related_link_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
-from coordination.machine.kinds import DependencyPolicy
+from coordination.machine.kinds import FINAL, DependencyPolicy
 from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
 from coordination.offers import FAILED_OR_CANCELLED
@@ -310,6 +310,7 @@ class TaskAdmin(Window):
             warning="A session working on one is notified at its next heartbeat and can no longer submit a result. "
             "Dependent tasks fail or stop waiting, according to their on_dependency_failure.",
             verb="Cancel tasks",
+            applies_to=~Q(status__in=FINAL),
         )
         if isinstance(reason, HttpResponse):
             return reason

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin, messages
-from django.db.models import Model, QuerySet
+from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 from django.utils.html import format_html
@@ -222,12 +222,26 @@ class Window(window.Window):
         self.report_counts(request, done, changed=changed, already=already)
 
     def ask(
-        self, request: HttpRequest, rows: QuerySet[Any], *, action: str, title: str, warning: str, verb: str
+        self,
+        request: HttpRequest,
+        rows: QuerySet[Any],
+        *,
+        action: str,
+        title: str,
+        warning: str,
+        verb: str,
+        applies_to: Q | None = None,
     ) -> str | HttpResponse:
-        """Return the operator's reason for an irreversible action, or the page that asks for it."""
+        """Return the operator's reason for an irreversible action, or the page that asks for it.
+
+        If there are too many rows, the page offers only those that the action `applies_to`. Otherwise repeating
+        the action would take the same rows again.
+        """
         reason = request.POST.get("reason", "").replace("\0", "").strip()[:REASON_MAX]
         if request.POST.get("confirmed") and reason:
             return reason
+        if applies_to and rows.count() > ROWS_MAX and rows.filter(applies_to).exists():
+            rows = rows.filter(applies_to)
         return self.question(
             request,
             "admin/coordination/ask.html",

@@ -191,6 +191,27 @@ def test_requeuing_too_many_tasks_passes_over_those_that_would_be_rejected(site,
     assert "retry that first" in texts[2]
 
 
+@pytest.mark.parametrize(
+    ("model", "action"), [("distributedtask", "cancel"), ("claudesession", "mark_failed")]
+)
+def test_repeating_an_action_on_too_many_rows_reaches_the_rest(
+    site, operator, name, monkeypatch, model, action
+):
+    monkeypatch.setattr("coordination.admin.window.ROWS_MAX", 2)
+    create = site.task if model == "distributedtask" else site.session
+    selected = [create(name("row"))["id"] for _ in range(5)]
+    changed = []
+
+    for _ in range(3):
+        projected(site)
+        asked = act(operator, model, action, *selected)
+        offered = re.findall(r'name="_selected_action" value="([^"]+)"', asked)
+        answer = act(operator, model, action, *offered, confirmed="1", reason="bad batch")
+        changed += re.findall(r'<li class="success">(\d+) ', answer)
+
+    assert changed == ["2", "2", "1"]
+
+
 def test_dependency_chain_is_fully_cancelled_from_an_oldest_first_list(site, operator, name):
     chain: list[str] = []
     for step in ("build", "test", "deploy"):
