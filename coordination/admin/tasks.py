@@ -7,7 +7,7 @@ from uuid import UUID
 
 from django.contrib import admin, messages
 from django.contrib.postgres.expressions import ArraySubquery
-from django.db.models import OuterRef, Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html, format_html_join
@@ -326,9 +326,13 @@ class TaskAdmin(Window):
 
 def _first_retryable(tasks: QuerySet[DistributedTask]) -> set[UUID]:
     """Return the ids of the first ROWS_MAX of `tasks` that can be retried in this order, as far as the rows show."""
-    failed_dependencies = DistributedTask.depends_on.through.objects.filter(
-        from_distributedtask_id=OuterRef("pk"), to_distributedtask__status__in=FAILED_OR_CANCELLED
-    ).values("to_distributedtask_id")
+    # Not a join: while the statistics know of few failures, PostgreSQL would read all failed tasks for each task.
+    status = DistributedTask.objects.filter(pk=OuterRef("to_distributedtask_id")).order_by().values("status")
+    failed_dependencies = (
+        DistributedTask.depends_on.through.objects.alias(status=Subquery(status))
+        .filter(from_distributedtask_id=OuterRef("pk"), status__in=FAILED_OR_CANCELLED)
+        .values("to_distributedtask_id")
+    )
     rows = tasks.filter(status__in=FAILED_OR_CANCELLED).values_list(
         "pk", "on_dependency_failure", ArraySubquery(failed_dependencies)
     )

@@ -18,7 +18,7 @@ from django.utils import timezone
 from coordination import services
 from coordination.admin import audit
 from coordination.admin.cluster import sentence_of
-from coordination.admin.tasks import answer_of
+from coordination.admin.tasks import _first_retryable, answer_of
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.machine.events import AnyEvent
 from coordination.models import (
@@ -38,7 +38,7 @@ from gaia_site.models import ApiKey
 from gaia_site.problems import Problem
 from tests.cluster import empty_tables
 from tests.losing import lost_at
-from tests.plans import execute, most_read
+from tests.plans import execute, most_read, use_scratch_table
 
 pytestmark = pytest.mark.django_db
 
@@ -979,6 +979,26 @@ def test_requeuing_too_many_tasks_takes_the_oldest(client, operator, fleet, monk
 
     assert retried == [tasks[0].pk, tasks[1].pk]
     assert "the oldest 2 of 3" in answer.text
+
+
+def test_finding_retryable_tasks_is_linear_while_the_statistics_know_of_no_failures():
+    tasks, edges = "coordination_distributedtask", "coordination_distributedtask_depends_on"
+    use_scratch_table(tasks)
+    use_scratch_table(edges)
+    execute(
+        f"INSERT INTO {tasks} (id, status) SELECT gen_random_uuid(), 'pending' FROM generate_series(1, 500)"
+    )
+    execute(
+        f"INSERT INTO {edges} (from_distributedtask_id, to_distributedtask_id)"
+        f" SELECT later.id, earlier.id FROM {tasks} later, LATERAL"
+        f" (SELECT id FROM {tasks} WHERE id < later.id ORDER BY id DESC LIMIT 10) earlier"
+    )
+    execute(f"ANALYZE {tasks}, {edges}")
+    execute(f"UPDATE {tasks} SET status = 'failed'")
+    in_order = DistributedTask.objects.order_by("id")
+
+    assert most_read(tasks, lambda: _first_retryable(in_order), times=1) < 20_000
+    assert len(_first_retryable(in_order)) == 500
 
 
 def judged(name, *reasons):
