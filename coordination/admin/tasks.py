@@ -406,7 +406,7 @@ def _readable_reason(reason: str) -> str:
 class AttemptAdmin(Window):
     """Every claim of every task."""
 
-    list_display = ("started_at", "what", "attempt_number", "session", "state", "lasted", "error")
+    list_display = ("started_at", "what", "attempt_number", "session", "state", "lasted", "short_error")
     list_filter = ("outcome", "started_at")
     list_select_related = ("task", "session")
     search_fields = ("session__session_name__icontains", "task__idempotency_key__startswith")
@@ -433,3 +433,11 @@ class AttemptAdmin(Window):
         if attempt.ended_at is None or attempt.ended_at < attempt.started_at:
             return "–"
         return f"{(attempt.ended_at - attempt.started_at).total_seconds():.1f} s"
+
+    @admin.display(description="error", ordering="error")
+    def short_error(self, attempt: TaskAttempt) -> str:
+        """Return the error without the middle of a long one. A traceback gives its cause at the end."""
+        error = attempt.error
+        return (
+            error if len(error) <= 3 * ERROR_SHOWN else f"{error[:ERROR_SHOWN]} … {error[-2 * ERROR_SHOWN :]}"
+        )

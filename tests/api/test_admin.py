@@ -1001,6 +1001,17 @@ def test_finding_retryable_tasks_is_linear_while_the_statistics_know_of_no_failu
     assert len(_first_retryable(in_order)) == 500
 
 
+def test_attempt_list_shows_both_ends_of_a_long_error_and_its_page_shows_all(client, operator, fleet):
+    error = f"exit status 1: {'frame ' * 600}KeyError: path"
+    TaskAttempt.objects.update(error=error)
+
+    listed = client.get(reverse("admin:coordination_taskattempt_changelist")).text
+    page = client.get(reverse("admin:coordination_taskattempt_change", args=[TaskAttempt.objects.first().pk]))
+
+    assert re.search(r"exit status 1: [frame …]{100,300}KeyError: path", listed)
+    assert error in page.text
+
+
 def judged(name, *reasons):
     return {"session_name": name, "reasons": reasons}
 
