@@ -16,13 +16,13 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
+from coordination.admin.attempts import RecentAttempts
 from coordination.admin.window import Window, badge, cluster_trouble, related_link_to_history, skip_regranted
 from coordination.api.fields import TimeWindowSerializer
-from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
+from coordination.models import ClaudeSession, SessionAffinity, SessionStatus
 from gaia_site.admin_site.row_page import RelatedLink
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
-ATTEMPTS_SHOWN = 50
 ACTIONS_BY_STATUS = {
     "idle": ["pause", "drain", "mark_failed"],
     "busy": ["pause", "drain", "mark_failed"],
@@ -92,28 +92,12 @@ class AffinityInline(admin.TabularInline):
         return super().get_queryset(request).select_related("session", "lesson")
 
 
-class AttemptInline(admin.TabularInline):
-    """The session's most recent attempts."""
+class AttemptInline(RecentAttempts):
+    """The session's attempts, newest first."""
 
-    model = TaskAttempt
-    fields = readonly_fields = ("task", "attempt_number", "started_at", "ended_at", "outcome", "error")
-    extra = 0
-    can_delete = False
+    fk_name = "session"
+    fields = readonly_fields = ("task", "attempt_number", "started_at", "ended_at", "outcome", "short_error")
     ordering = ("-started_at",)
-    verbose_name_plural = "recent attempts"
-
-    def has_add_permission(self, request: HttpRequest, obj: Any) -> bool:
-        """Refuse, because only claims create attempts."""
-        return False
-
-    def get_queryset(self, request: HttpRequest) -> QuerySet[TaskAttempt]:
-        """Return the latest ATTEMPTS_SHOWN attempts of the session being viewed."""
-        match = request.resolver_match
-        session_id = match.kwargs.get("object_id") if match else None
-        attempts = super().get_queryset(request)
-        last = attempts.filter(session_id=session_id)[:ATTEMPTS_SHOWN]
-        shown = attempts.filter(pk__in=list(last.values_list("pk", flat=True)))
-        return shown.select_related("task").defer("task__task_data", "task__result")
 
 
 @admin.register(ClaudeSession)

@@ -16,6 +16,7 @@ from django.utils.text import Truncator
 
 from coordination import selectors, services
 from coordination.access import Caller
+from coordination.admin.attempts import RecentAttempts, ShortError
 from coordination.admin.window import ROWS_MAX, Window, badge, cluster_trouble, related_link_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.kinds import FINAL, DependencyPolicy
@@ -60,10 +61,10 @@ def _html_list(tasks: QuerySet[DistributedTask]) -> SafeString | str:
     return format_html("<ul>{}</ul>{}", lines, f"and {more} more" if more > 0 else "")
 
 
-class AttemptInline(admin.TabularInline):
-    """The attempts at a task."""
+class AttemptInline(RecentAttempts):
+    """The attempts at a task, in order."""
 
-    model = TaskAttempt
+    fk_name = "task"
     fields = readonly_fields = (
         "attempt_number",
         "session",
@@ -71,18 +72,9 @@ class AttemptInline(admin.TabularInline):
         "started_at",
         "ended_at",
         "outcome",
-        "error",
+        "short_error",
     )
-    extra = 0
-    can_delete = False
     ordering = ("claim_token",)
-
-    def has_add_permission(self, request: HttpRequest, obj: Any) -> bool:
-        """Refuse, because only claims create attempts."""
-        return False
-
-    def get_queryset(self, request: HttpRequest) -> QuerySet[TaskAttempt]:
-        return super().get_queryset(request).select_related("session")
 
 
 class WaitingFilter(admin.SimpleListFilter):
@@ -403,7 +395,7 @@ def _readable_reason(reason: str) -> str:
 
 
 @admin.register(TaskAttempt)
-class AttemptAdmin(Window):
+class AttemptAdmin(ShortError, Window):
     """Every claim of every task."""
 
     list_display = ("started_at", "what", "attempt_number", "session", "state", "lasted", "short_error")
@@ -433,11 +425,3 @@ class AttemptAdmin(Window):
         if attempt.ended_at is None or attempt.ended_at < attempt.started_at:
             return "–"
         return f"{(attempt.ended_at - attempt.started_at).total_seconds():.1f} s"
-
-    @admin.display(description="error", ordering="error")
-    def short_error(self, attempt: TaskAttempt) -> str:
-        """Return the error without the middle of a long one. A traceback gives its cause at the end."""
-        error = attempt.error
-        return (
-            error if len(error) <= 3 * ERROR_SHOWN else f"{error[:ERROR_SHOWN]} … {error[-2 * ERROR_SHOWN :]}"
-        )

@@ -1001,15 +1001,37 @@ def test_finding_retryable_tasks_is_linear_while_the_statistics_know_of_no_failu
     assert len(_first_retryable(in_order)) == 500
 
 
-def test_attempt_list_shows_both_ends_of_a_long_error_and_its_page_shows_all(client, operator, fleet):
+@pytest.mark.parametrize("where", ["list", "task", "session"])
+def test_table_of_attempts_shows_both_ends_of_a_long_error_and_links_to_all(client, operator, fleet, where):
     error = f"exit status 1: {'frame ' * 600}KeyError: path"
     TaskAttempt.objects.update(error=error)
 
-    listed = client.get(reverse("admin:coordination_taskattempt_changelist")).text
-    page = client.get(reverse("admin:coordination_taskattempt_change", args=[TaskAttempt.objects.first().pk]))
+    attempt = TaskAttempt.objects.first()
+    address = {
+        "list": reverse("admin:coordination_taskattempt_changelist"),
+        "task": reverse("admin:coordination_distributedtask_change", args=[attempt.task_id]),
+        "session": reverse("admin:coordination_claudesession_change", args=[attempt.session_id]),
+    }[where]
 
-    assert re.search(r"exit status 1: [frame …]{100,300}KeyError: path", listed)
-    assert error in page.text
+    shown = re.search(
+        r'exit status 1: [frame …]{100,300}KeyError: path <a href="(.+?)"', client.get(address).text
+    )
+
+    assert error in client.get(shown[1]).text
+
+
+def test_page_of_a_task_shows_only_its_latest_attempts(client, operator, fleet, monkeypatch):
+    monkeypatch.setattr("coordination.admin.attempts.ATTEMPTS_SHOWN", 2)
+    attempt = TaskAttempt.objects.first()
+    for number in (11, 12, 13):
+        attempt.pk, attempt.claim_token, attempt.error = None, 1_000 + number, f"error {number}"
+        attempt.started_at = attempt.ended_at = attempt.started_at + timedelta(minutes=1)
+        attempt.outcome = "failed"
+        attempt.save(force_insert=True)
+
+    page = client.get(reverse("admin:coordination_distributedtask_change", args=[attempt.task_id])).text
+
+    assert re.findall(r"error (1\d)", page) == ["12", "13"]
 
 
 def judged(name, *reasons):
