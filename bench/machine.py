@@ -7,6 +7,7 @@ Run: python bench/machine.py [--scale 1.0]
 
 import argparse
 import json
+import random
 import sys
 import time
 from collections.abc import Callable
@@ -121,6 +122,19 @@ def longest_entries(sessions: int, tasks: int) -> None:
     apply_entry(machine, *claims)
     ticks = [cpu_seconds(lambda: apply_entry(machine, Tick(elapsed_ms=1_000, term=0))) for _ in range(40)]
     report("machine.all_leases_end", 1000 * max(ticks), "ms", sessions=sessions, tasks=tasks)
+
+
+def claim_among_overlapping_sets(sets: int) -> None:
+    """Time an empty claim of a session with 30 of 60 capabilities, among tasks that each require 22 of them."""
+    machine, dice, names = Machine(), random.Random(1), [f"capability-{n}" for n in range(60)]
+    offered = tuple(dice.sample(names, 30))
+    apply_entry(machine, SessionRegister(session_id="s", session_name="s", capabilities=offered))
+    for n in range(sets):
+        spec = TaskSpec(task_type="work", required_capabilities=tuple(dice.sample(names, 22)))
+        apply_entry(machine, TaskEnqueue(task_id=str(n), spec=spec))
+    claims = [TaskClaim(session_name="s", lease_token=1)] * BATCH
+    took_s = cpu_seconds(lambda: apply_entry(machine, *claims))
+    report("machine.claim_among_overlapping_sets", 1e6 * took_s / BATCH, "us", sets=sets)
 
 
 def longest_release(dependents: int) -> None:
@@ -252,6 +266,7 @@ def main() -> None:
     timed("tick", machine, [Tick(elapsed_ms=100, term=1)] * int(1_000 * scale))
     longest_ticks(tasks)
     longest_entries(sessions, tasks)
+    claim_among_overlapping_sets(int(3_000 * scale))
     longest_release(int(1_000 * scale))
 
 

@@ -10,9 +10,12 @@ session, a claim looks at the head, and at the first task of each lesson for whi
 
 Capabilities are free text too. To find the lanes that fit a session, each set of requirements is filed under one
 keyword that a session must have to meet it, as in a publish/subscribe system's key method (Yan and García-Molina,
-"Index structures for selective dissemination of information under the Boolean model", 1994).
+"Index structures for selective dissemination of information under the Boolean model", 1994). Of the sets under
+a session's keywords, a signature rules out most of those that it does not meet (Helmer and Moerkotte, "Evaluation
+of main memory join algorithms for joins with set comparison join predicates", 1997).
 """
 
+from binascii import crc32
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
@@ -23,6 +26,9 @@ from operator import attrgetter
 import msgspec
 
 from .commands import TaskSpec
+
+SIGNATURE_BITS = 256  # A session's 100 capabilities, the most it can have, leave two thirds of them clear.
+_ALL_BITS = (1 << SIGNATURE_BITS) - 1
 
 
 class _Place(msgspec.Struct, order=True, gc=False):
@@ -122,7 +128,7 @@ class Queue:
 
     def __init__(self) -> None:
         self._lanes: dict[_Demand, _Lanes] = {}
-        self._by_keyword: dict[str, dict[_Demand, _Lanes]] = {}
+        self._by_keyword: dict[str, dict[_Demand, int]] = {}  # with the signature of each
         self._entries: dict[str, tuple[_Place, TaskSpec]] = {}  # by task id
         self.lessons: dict[str, int] = {}  # lesson id → number of claimable tasks
 
@@ -175,8 +181,9 @@ class Queue:
     def _file(self, demand: _Demand) -> _Lanes:
         """File a new demand under its least used keyword, which differs between members but changes no result."""
         keyword = min(_keywords(demand), key=lambda one: len(self._by_keyword.get(one, ())))
-        lanes = self._lanes[demand] = self._by_keyword.setdefault(keyword, {})[demand] = {}
-        return lanes
+        _, _, capabilities = demand
+        self._by_keyword.setdefault(keyword, {})[demand] = _signature(capabilities)
+        return self._lanes.setdefault(demand, {})
 
     def _unfile(self, demand: _Demand) -> None:
         del self._lanes[demand]
@@ -208,15 +215,25 @@ class Queue:
         No task is in two of them. They are in no particular order, and valid until the next task is added.
         """
         offered, wanted = frozenset(capabilities), dict.fromkeys(task_types) or (None,)
-        return [
-            lanes[task_type]
-            for keyword in dict.fromkeys(("", session_name, *capabilities))
-            if keyword in self._by_keyword
-            for (target, asked_tier, needed), lanes in self._by_keyword[keyword].items()
-            if target in ("", session_name) and asked_tier in ("", tier) and offered.issuperset(needed)
-            for task_type in wanted
-            if task_type in lanes
-        ]
+        lacking = _ALL_BITS ^ _signature(capabilities)
+        found: list[Lane] = []
+        for keyword in dict.fromkeys(("", session_name, *capabilities)):
+            for demand, signature in self._by_keyword.get(keyword, {}).items():
+                if signature & lacking:
+                    continue
+                target, asked_tier, needed = demand
+                if target in ("", session_name) and asked_tier in ("", tier) and offered.issuperset(needed):
+                    lanes = self._lanes[demand]
+                    found += [lanes[task_type] for task_type in wanted if task_type in lanes]
+        return found
+
+
+def _signature(capabilities: tuple[str, ...]) -> int:
+    """Return a bit mask with one bit for each capability. A subset has no bit that the whole set lacks."""
+    signature = 0
+    for name in capabilities:
+        signature |= 1 << crc32(name.encode()) % SIGNATURE_BITS
+    return signature
 
 
 def _keywords(demand: _Demand) -> tuple[str, ...]:

@@ -40,6 +40,8 @@ CLAIMS_WAITING_MAX = 20_000
 SINGLY_TASKS_MAX = 100  # this many occupy the throttle's queue for small claims for 0.4 s
 AT_ONCE_MAX = 128
 """The most waiting claims examined in one loop iteration, and proposed in one entry."""
+EXAMINE_S = 0.005
+"""The most processor time that one loop iteration spends on them. uvloop accepts one connection per iteration."""
 GRACE_S = 5.0
 """How far the logical clock may lag before a lock request times out by this node's own clock."""
 STALE_CHECK_S = 1.0
@@ -126,6 +128,15 @@ class _WaitingClaim:
     def is_worth_proposing(self, state: State) -> bool:
         """Return whether proposing the claim now would give anything but an empty result."""
         return self.remembered_outcome(state) is not None or not finds_nothing(state, self.command)
+
+
+def _for_one_iteration(claims: Iterator[_WaitingClaim]) -> Iterator[_WaitingClaim]:
+    """Yield as many of `claims` as may be examined in one loop iteration, and at least one."""
+    ends_s = time.thread_time() + EXAMINE_S
+    for claim in islice(claims, AT_ONCE_MAX):
+        yield claim
+        if time.thread_time() >= ends_s:
+            return
 
 
 class WaitingClaims:
@@ -303,7 +314,7 @@ class WaitingClaims:
                         return
                 eligible = (
                     claim
-                    for claim in islice(chain([first], left), AT_ONCE_MAX)
+                    for claim in _for_one_iteration(chain([first], left))
                     if (not demands or claim.meets_any(state, demands)) and claim.is_worth_proposing(state)
                 )
                 batch = list(islice(eligible, at_once))

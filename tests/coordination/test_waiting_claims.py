@@ -6,6 +6,7 @@ The tests use the real state machine with a log that applies commands immediatel
 import asyncio
 import gc
 import os
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -107,6 +108,7 @@ class Node:
 async def node(request, monkeypatch):
     """A node whose periodic recheck is disabled, unless the test passes an interval."""
     monkeypatch.setattr(waiters, "RECHECK_S", getattr(request, "param", 3_600))
+    monkeypatch.setattr(waiters, "EXAMINE_S", 3_600)  # so that batches do not depend on the machine's speed
     node = Node()
     yield node
     for running in node.running:
@@ -359,6 +361,26 @@ async def test_waiters_with_ended_leases_are_refused_in_batches_and_skipped(node
     assert await granted(waiting) == ["t"]
     assert {outcome.code for outcome in await asyncio.gather(*gone)} == {RejectionCode.LEASE_EXPIRED}
     assert node.entries <= 10
+
+
+async def test_claims_that_are_slow_to_examine_leave_the_loop_to_others_and_all_get_their_turn(
+    node, monkeypatch
+):
+    node.apply(TaskEnqueue(task_id="stuck", spec=TaskSpec(task_type="work", required_capabilities=("gpu",))))
+    for name in "abcdef":
+        await node.wait(node.claim_of(name))
+    looks, seen = Mock(wraps=waiters.finds_nothing), {0}
+    monkeypatch.setattr(waiters, "finds_nothing", looks)
+    monkeypatch.setattr(waiters, "EXAMINE_S", 2)
+    monkeypatch.setattr(waiters, "time", SimpleNamespace(thread_time=lambda: looks.call_count))
+
+    node.claims.note_restored()
+    for _ in range(20):
+        await asyncio.sleep(0)
+        seen.add(looks.call_count)
+
+    assert seen == {0, 2, 4, 6}
+    assert [call.args[1].session_name for call in looks.call_args_list] == [*"abcdef"]
 
 
 async def test_task_enqueued_while_an_empty_outcome_is_in_flight_is_not_missed(node):

@@ -1,6 +1,7 @@
 """Matching tasks to sessions: hard filters with their reasons, then scores, then ties by load and name."""
 
 import random
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -448,14 +449,17 @@ SPECS = st.builds(
     st.lists(st.tuples(st.sampled_from("stuvwxyz"), SPECS), max_size=30),
     st.tuples(WORDS, TIERS, CAPABILITIES, st.lists(st.sampled_from("abc")).map(tuple)),
 )
-def test_queue_offers_a_session_each_task_that_it_suits_once(changes, session):
+@pytest.mark.parametrize("bits", [1, 256], ids=["signatures collide", "signatures differ"])
+def test_queue_offers_a_session_each_task_that_it_suits_once(bits, changes, session):
     name, tier, capabilities, task_types = session
     queue, specs = Queue(), dict(changes)
-    for number, (task_id, spec) in enumerate(changes):
-        queue.discard(task_id)
-        queue.add(task_id, spec, 0, number)
+    with patch("coordination.machine.queue.SIGNATURE_BITS", bits):
+        for number, (task_id, spec) in enumerate(changes):
+            queue.discard(task_id)
+            queue.add(task_id, spec, 0, number)
+        lanes = queue.lanes_for(*session)
 
-    offered = [place.task_id for lane in queue.lanes_for(*session) for place in lane.run if place.is_current]
+    offered = [place.task_id for lane in lanes for place in lane.run if place.is_current]
 
     assert sorted(offered) == sorted(
         task_id
