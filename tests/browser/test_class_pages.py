@@ -675,6 +675,7 @@ def test_backtest_is_requested_run_by_a_worker_and_saved_as_a_profile(as_admin: 
     as_admin.get_by_role("button", name="Run the back-test").click()
     as_admin.get_by_role("heading", name="Alert volume and teacher feedback").wait_for(timeout=120_000)
 
+    expect(as_admin.get_by_role("button", name="Cancel the back-test")).to_be_hidden()
     assert heard == []
     assert broken_rules(as_admin) == []
     as_admin.locator("select[name=state]").select_option("draft")

@@ -223,7 +223,8 @@ class BackTestAdmin(Window):
             request,
             "admin/usability/backtest/result.html",
             str(row).capitalize(),
-            **_result_context(request, row),
+            may_cancel=_may_cancel(request, row),
+            **_result_context(row),
         )
 
     def state_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
@@ -233,7 +234,7 @@ class BackTestAdmin(Window):
         ):  # it was cancelled
             return HttpResponseClientRedirect(self.list_or_index_address(request))
         row = self._row(request, key)
-        return render(request, "admin/usability/backtest/_state.html", _result_context(request, row))
+        return render(request, "admin/usability/backtest/_state.html", _result_context(row))
 
     @method_decorator(require_POST)
     def cancel_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
@@ -325,14 +326,13 @@ def _may_cancel(request: HttpRequest, row: BackTest) -> bool:
     return row.created_by == request.user or request.user.has_perm("usability.delete_backtest")
 
 
-def _result_context(request: HttpRequest, row: BackTest) -> dict[str, Any]:
+def _result_context(row: BackTest) -> dict[str, Any]:
     """Return the template context for the result page and its fragment."""
     spec = row.wish
     names = {str(one.pk): label_of(one) for one in CLASSES.filter(pk__in=spec["classrooms"])}
     context: dict[str, Any] = {
         "row": row,
         "is_unfinished": row.state in queue.UNFINISHED,
-        "may_cancel": _may_cancel(request, row),
         "is_detecting": settings.GAIA.frustration_detection_enabled,
         "since": parse_datetime(spec["since"]),
         "until": parse_datetime(spec["until"]),
