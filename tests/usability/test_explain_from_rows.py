@@ -374,14 +374,18 @@ def test_classmates_flood_does_not_crowd_out_the_students_own_rows(lesson, alice
     assert (found.rows_since, found.explanations) == (undisturbed.rows_since, undisturbed.explanations)
 
 
-def test_student_whose_rows_fill_the_limit_is_replayed_without_the_classmates(lesson, alice, monkeypatch):
-    monkeypatch.setattr(explaining, "ROWS_LIMIT", 5)
-    streak(lesson)
-    streak(lesson, "p0")
+def test_students_own_flood_does_not_hide_a_lull_of_the_class(lesson, alice, monkeypatch):
+    for tenth in range(100):
+        lesson.does(tenth / 10, "p1", "click")
+    for number in range(6):
+        lesson.answers(f"p{number}", "+++", begin_s=20, every_s=10).does(60, f"p{number}", "click", item="x")
+    lesson.store()
+    monkeypatch.setattr(explaining, "ROWS_LIMIT", 50)
 
-    found = in_class(lesson, 60, who=alice)
+    found = in_class(lesson, 310, who=alice)
 
-    assert (found.rows, found.not_known) == (5, ("pauses", "classmates_rows"))
+    assert found.not_known == ("pauses", "earlier_rows")
+    assert {one.status for one in found.explanations} - {"below", "off"} == {"lull"}
 
 
 def test_student_is_explained_alone_if_a_classmate_is_too_slow_to_replay(lesson, alice, monkeypatch):

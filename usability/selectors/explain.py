@@ -11,7 +11,6 @@ An episode is dated by its metrics' timestamps, and its alert by when the worker
 minutes if the metrics arrived late or the worker was behind.
 """
 
-import contextlib
 import threading
 import time
 import uuid
@@ -57,7 +56,7 @@ from usability.storage import partitions
 
 # As far back as a worker replays when it has no checkpoint.
 LOOK_BACK = timedelta(hours=2)
-ROWS_LIMIT = 60_000  # the student's and the classmates' together
+ROWS_LIMIT = 60_000  # of the student; the classmates get what is left of it, but at least half
 CLASSES_LIMIT = 4
 # How many changes of the profiles a replay follows. Only a script would make more in two hours.
 CHANGES_LIMIT = 100
@@ -334,13 +333,18 @@ def _replay_with_classmates(
     """Replay a student's observations with the newest of the classmates', or alone if that takes too long."""
     ever_enrolled = Enrollment.objects.filter(classroom=room).values_list("student_id", flat=True)
     classmates = set(ever_enrolled) - {student_id}
-    with contextlib.suppress(ReplayTooSlow):
-        others, is_cut = _observations(room.pk, classmates, late, at, ROWS_LIMIT - len(own))
-        together = sorted([*own, *others], key=attrgetter("received_ms"))
-        return _Replayed(
-            _replay(room, together, phases, to_ms(at)), len(others), has_all_classmates=not is_cut
+    # First, so that a student whose own rows are too slow does not use up the time limit twice.
+    alone = _replay(room, own, phases, to_ms(at))
+    try:
+        # However much the student has sent, a lull can only be seen with some of the classmates' rows.
+        others, is_cut = _observations(
+            room.pk, classmates, late, at, max(ROWS_LIMIT - len(own), ROWS_LIMIT // 2)
         )
-    return _Replayed(_replay(room, own, phases, to_ms(at)), 0, has_all_classmates=False)
+        together = sorted([*own, *others], key=attrgetter("received_ms"))
+        state = _replay(room, together, phases, to_ms(at)) if others else alone
+    except ReplayTooSlow:
+        return _Replayed(alone, 0, has_all_classmates=False)
+    return _Replayed(state, len(others), has_all_classmates=not is_cut)
 
 
 def _observations(
