@@ -118,6 +118,20 @@ def test_two_processes_can_create_the_same_partition_at_once(
             cursor.execute(f"DROP TABLE IF EXISTS {partitions.partition_name(day)}")
 
 
+@pytest.mark.django_db
+def test_detached_day_does_not_keep_later_days_from_being_created(native_days: None) -> None:
+    detached, later = (TODAY + dt.timedelta(days=days) for days in (300, 301))
+    partitions.create_days([detached])
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"ALTER TABLE usability_metrics DETACH PARTITION {partitions.partition_name(detached)}"
+        )
+
+    partitions.create_days([detached, later])
+
+    assert later in partitions.existing_days()
+
+
 @pytest.mark.django_db(transaction=True)
 def test_partition_is_created_beside_a_long_reader(native_days: None) -> None:
     day = TODAY + dt.timedelta(days=300)

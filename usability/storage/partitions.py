@@ -119,7 +119,8 @@ def _create_day(day: dt.date, db: BaseDatabaseWrapper) -> None:
     with transaction.atomic(using=db.alias), db.cursor() as cursor:
         cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DDL_LOCK_TIMEOUT])
         cursor.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
-        if day in existing_days(db):
+        cursor.execute("SELECT to_regclass(%s)", [name])
+        if cursor.fetchone()[0]:  # another process was first, or an operator has detached the day
             return
         # A partition would inherit the tablespace.
         cursor.execute(
