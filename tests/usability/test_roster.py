@@ -1755,6 +1755,15 @@ def test_role_that_oneroster_does_not_define_ends_no_place(run: Any, role: str, 
     assert (len(told["orphans"]), len(told["places"]["ended"])) == ((3, 0) if is_orphan else (0, 3))
 
 
+def test_past_end_date_ends_a_place_whatever_the_role(run: Any) -> None:
+    run(zipped(BULK))
+    text = BULK["enrollments"].replace("u1,student,,,", "u1,withdrawn,,,2020-01-01")
+
+    told = run(zipped(BULK | {"enrollments": text}))
+
+    assert (told["orphans"], len(told["places"]["ended"])) == ([], 1)
+
+
 def test_teacher_whose_role_oneroster_does_not_define_loses_the_class(run: Any) -> None:
     run(zipped(BULK))
 

@@ -20,7 +20,7 @@ def current_enrollments(draft: Draft) -> list[Enrolled]:
         if row.role not in PUPIL_ROLES | TEACHER_ROLES:
             # A role such as `Pupil` is a mistake in the export. As an orphan, the row does not end a stored place.
             is_defined = row.role in OTHER_ROLES or row.role.startswith("ext:")
-            report = draft.skip if is_defined else draft.report_orphan
+            report = draft.skip if is_defined or is_past(row.end_date, today) else draft.report_orphan
             report(
                 "enrollments.csv",
                 row,
