@@ -229,8 +229,9 @@ def test_cancelled_backtest_is_not_run_and_its_open_pages_leave(operator, classr
     cancel = reverse("admin:usability_backtest_cancel", args=[key])
     assert cancel in operator.get(address).text
 
-    assert "was cancelled" in operator.post(cancel, follow=True).text
+    operator.post(cancel)  # a double click
 
+    assert operator.post(cancel, follow=True).text.count("was cancelled") == 1
     assert not queue.run_next(processes=1)
     assert LogEntry.objects.latest("pk").is_deletion()
     polled = operator.get(reverse("admin:usability_backtest_state", args=[key]))

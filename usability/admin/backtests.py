@@ -229,9 +229,7 @@ class BackTestAdmin(Window):
 
     def state_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """Render the part of the result page that is polled during the run."""
-        if (
-            self.has_view_permission(request) and not BackTest.objects.filter(pk=key).exists()
-        ):  # it was cancelled
+        if self._is_cancelled(request, key):
             return HttpResponseClientRedirect(self.list_or_index_address(request))
         row = self._row(request, key)
         return render(request, "admin/usability/backtest/_state.html", _result_context(row))
@@ -239,6 +237,8 @@ class BackTestAdmin(Window):
     @method_decorator(require_POST)
     def cancel_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """Cancel an unfinished back-test, which deletes it."""
+        if self._is_cancelled(request, key):  # as after a double click
+            return HttpResponseRedirect(self.list_or_index_address(request))
         row = self._row(request, key)
         if not _may_cancel(request, row):
             raise PermissionDenied
@@ -284,6 +284,9 @@ class BackTestAdmin(Window):
         if not self.admin_site.get_model_admin(DetectorProfile).has_view_permission(request):
             return back
         return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[version.pk]))
+
+    def _is_cancelled(self, request: HttpRequest, key: UUID) -> bool:
+        return self.has_view_permission(request) and not BackTest.objects.filter(pk=key).exists()
 
     def _row(self, request: HttpRequest, key: UUID) -> BackTest:
         if not self.has_view_permission(request):
