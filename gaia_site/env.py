@@ -260,7 +260,10 @@ class Environment:
     debug: bool = _variable("DEBUG", BOOLEAN, "false", "Django's debug pages. Never in production.")
     allowed_hosts: tuple[str, ...] = _variable(
         "ALLOWED_HOSTS",
-        Kind(_host_names, "names such as gaia.example, without a scheme or port, separated by commas"),
+        Kind(
+            _host_names,
+            "names such as gaia.example, .gaia.example (with subdomains) or [::1], separated by commas; no ports",
+        ),
         "localhost,127.0.0.1,[::1]",
         "Host names the site answers to; `up` adds its own address.",
     )
