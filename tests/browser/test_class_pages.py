@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -670,6 +670,8 @@ def test_backtest_is_requested_run_by_a_worker_and_saved_as_a_profile(as_admin: 
     demo.answers(demo.student_ids[10], [0, 0, 0, 0, 0, 1])
     as_admin.goto("/admin/usability/backtest/add/")
     as_admin.get_by_label("Classes").select_option(demo.classroom_id)
+    # The period that the form offers ends with the last whole minute, which is before these answers.
+    as_admin.get_by_label("Until").fill(f"{datetime.now(UTC) + timedelta(minutes=5):%Y-%m-%dT%H:%M}")
     as_admin.get_by_label("Changes").fill("error_streak.enabled=false")
 
     as_admin.get_by_role("button", name="Run the back-test").click()
