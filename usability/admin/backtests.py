@@ -16,7 +16,7 @@ from django.contrib.admin.models import LogEntry
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.shortcuts import get_object_or_404, render
+from django.shortcuts import render
 from django.urls import path, reverse
 from django.utils import timezone
 from django.utils.dateparse import parse_datetime
@@ -229,17 +229,15 @@ class BackTestAdmin(Window):
 
     def state_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """Render the part of the result page that is polled during the run."""
-        if self._is_cancelled(request, key):
+        if (row := self._row_if_any(request, key)) is None:  # it was cancelled
             return HttpResponseClientRedirect(self.list_or_index_address(request))
-        row = self._row(request, key)
         return render(request, "admin/usability/backtest/_state.html", _result_context(row))
 
     @method_decorator(require_POST)
     def cancel_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """Cancel an unfinished back-test, which deletes it."""
-        if self._is_cancelled(request, key):  # as after a double click
+        if (row := self._row_if_any(request, key)) is None:  # as after a double click
             return HttpResponseRedirect(self.list_or_index_address(request))
-        row = self._row(request, key)
         if not _may_cancel(request, row):
             raise PermissionDenied
         try:
@@ -285,13 +283,15 @@ class BackTestAdmin(Window):
             return back
         return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[version.pk]))
 
-    def _is_cancelled(self, request: HttpRequest, key: UUID) -> bool:
-        return self.has_view_permission(request) and not BackTest.objects.filter(pk=key).exists()
-
     def _row(self, request: HttpRequest, key: UUID) -> BackTest:
+        if (row := self._row_if_any(request, key)) is None:
+            raise Http404(key)
+        return row
+
+    def _row_if_any(self, request: HttpRequest, key: UUID) -> BackTest | None:
         if not self.has_view_permission(request):
             raise Http404
-        return get_object_or_404(BackTest.objects.select_related("created_by"), pk=key)
+        return BackTest.objects.select_related("created_by").filter(pk=key).first()
 
     @admin.display(description="scope")
     def what(self, row: BackTest) -> str:

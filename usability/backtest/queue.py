@@ -8,9 +8,10 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, transaction
 from django.utils import timezone
 
+from gaia_site.database.background import run_and_release_connection
 from usability.access import person
 from usability.backtest import rows
 from usability.backtest.run import LIMIT_S, TooLongError, run
@@ -106,9 +107,8 @@ def _heartbeat(row: BackTest, limit_s: float) -> Generator[None]:
 
     def beat() -> None:
         while not ended.wait(HEARTBEAT_EVERY_S) and time.monotonic() < deadline_s:
-            with suppress(DatabaseError):
-                BackTest.objects.filter(pk=row.pk).update(updated_at=timezone.now())
-            connection.close()
+            with suppress(DatabaseError, _Cancelled):  # the run notices a cancellation itself
+                run_and_release_connection(lambda: _report(row))
 
     threading.Thread(target=beat, daemon=True).start()
     try:
