@@ -290,7 +290,9 @@ class SessionAdmin(Window):
             warning="Their tasks go back to the queue now, each using up a retry. A task with no retries "
             "left fails permanently. Their locks are released. They get no new tasks until resumed.",
             verb="Mark as failed",
-            applies_to=~Q(status__in=("failed", "offline")),
+            applies_to=Q(
+                status__in=[status for status, of in ACTIONS_BY_STATUS.items() if "mark_failed" in of]
+            ),
         )
         if isinstance(reason, HttpResponse):
             return reason
