@@ -2110,6 +2110,37 @@ def test_unused_standard_or_extension_column_is_not_reported(run: Any, column: s
     assert [row for row in told["skipped"] if row["line"] == 1] == []
 
 
+def test_listed_file_that_oneroster_does_not_define_is_reported(run: Any) -> None:
+    files = {name: text for name, text in BULK.items() if name != "enrollments"}
+    listed = manifest(dict.fromkeys(BULK, "bulk")).replace("enrollments", "enrolments")
+    listed += "\nfile.lineItems,bulk\nfile.houses,absent\nsource.systemName,Any"
+
+    told = run(zipped(files, manifest=listed, enrolments=BULK["enrollments"]))
+
+    (row,) = (row for row in told["skipped"] if row["file"] == "manifest.csv")
+    assert row["line"] == 10
+    assert row["reason"].startswith("'file.enrolments' is ignored")
+
+
+@pytest.mark.parametrize(
+    ("name", "column"), [("芳,王", "givenName"), ("Van,Nguyễn", "familyName"), ("Оля,Шевченко", "givenName")]
+)
+def test_name_saved_with_question_marks_does_not_replace_the_stored_one(
+    run: Any, name: str, column: str
+) -> None:
+    whole = edited("users", "Amara,Obi", name)
+    damaged = zipped(whole | {"users": whole["users"].encode("cp1252", "replace")})
+    run(damaged)
+    assert run(zipped(whole))["applied"]
+    before = everything()
+
+    with pytest.raises(CommandError, match=rf"users.csv, line 2, column {column}: has \? in a name"):
+        run(damaged)
+
+    assert everything() == before
+    assert Student.objects.get(student_id="S-001").display_name == name.replace(",", " ")
+
+
 def test_trailing_empty_columns_are_ignored(written: Any) -> None:
     wider = BULK | {"users": BULK["users"].replace("\n", ",,,\n")}
 

@@ -63,6 +63,12 @@ STANDARD_COLUMNS = {
     "enrollments": "classSourcedId schoolSourcedId userSourcedId role primary beginDate endDate",
 }
 EXTENSION = "metadata."
+# The other files that OneRoster 1.2 or 1.1 defines.
+UNUSED_FILES = (
+    "categories classResources courseResources demographics lineItemLearningObjectiveIds lineItems"
+    " lineItemScoreScales resources resultLearningObjectiveIds results resultScoreScales scoreScales userProfiles"
+    " userResources"
+)
 
 Mode = Literal["bulk", "delta", "absent"]
 
@@ -198,7 +204,7 @@ class Table[R]:
 
 @dataclass(frozen=True, slots=True)
 class RosterFile:
-    """The files of a roster zip that the import uses, and their columns that may be misnamed."""
+    """The files of a roster zip that the import uses, and the files and columns that may be misnamed."""
 
     orgs: Table[Org]
     sessions: Table[Session]
@@ -207,19 +213,19 @@ class RosterFile:
     users: Table[User]
     roles: Table[Role]
     enrollments: Table[Enrolled]
-    unknown_columns: tuple[Issue, ...]
+    unknown_names: tuple[Issue, ...]
 
 
 class _Issues:
     """A collector of errors, so that they are reported together and can be fixed in one go.
 
-    It also collects unknown columns, which are not errors.
+    It also collects unknown files and columns, which are not errors.
     """
 
     def __init__(self) -> None:
         self.found = 0
         self.first: list[Issue] = []
-        self.unknown_columns: list[Issue] = []
+        self.unknown_names: list[Issue] = []
 
     def add(self, file: str, line: int, column: str, msg: str) -> None:
         self.found += 1
@@ -404,7 +410,7 @@ def read_roster(path: Path) -> RosterFile:
     tables = {name: _parse_table(name, modes[name], texts, issues) for name in READ}
     issues.stop_if_any()
     tables["sessions"] = tables.pop("academicSessions")
-    return RosterFile(**tables, unknown_columns=tuple(issues.unknown_columns))
+    return RosterFile(**tables, unknown_names=tuple(issues.unknown_names))
 
 
 # ---------------------------------------------------------------- the zip
@@ -494,7 +500,19 @@ def _parse_manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
     if version not in VERSIONS:
         msg = f"oneroster.version must be {' or '.join(VERSIONS)}, not {_quote_value(version)}"
         issues.add(file, line, "value", msg)
+    issues.unknown_names += _unknown_files(file, properties)
     return {name: _parse_mode(name, properties, texts, issues) for name in READ}
+
+
+def _unknown_files(file: str, properties: dict[str, tuple[int, str]]) -> list[Issue]:
+    """Return the manifest's files that OneRoster does not define, such as `enrolments`."""
+    known = {f"file.{name}".casefold() for name in (*READ, *UNUSED_FILES.split())}
+    why = "is ignored, because OneRoster has no such file; check its name"
+    return [
+        Issue(file, line, "", f"{_quote_value(key)} {why}")
+        for key, (line, mode) in properties.items()
+        if key.startswith("file.") and key not in known and mode.casefold() != "absent"
+    ]
 
 
 def _parse_mode(
@@ -561,7 +579,7 @@ def _parse_csv(
                 header = [cell.strip() for cell in cells]
                 if not _check_header(file, begun, header, needed, issues):
                     return []
-                issues.unknown_columns += _unknown_columns(file, begun, header)
+                issues.unknown_names += _unknown_columns(file, begun, header)
             elif len(cells) != len(header):
                 issues.add(file, begun, "", f"has {len(cells)} columns, but the header has {len(header)}")
             elif len(rows) >= ROWS_LIMIT:

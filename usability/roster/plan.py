@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 # What a skipped row asks the admin to look at, most urgent first. A routine row, such as an enrollment that has
 # ended, asks for nothing.
-Concern = Literal["column", "access", "account", "pseudonym", "identifier", "class", "routine"]
+Concern = Literal["name", "access", "account", "pseudonym", "identifier", "class", "routine"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,11 +34,11 @@ def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -
     """Compare a roster with the database and return the changes.
 
     Raises `RosterError` if a teacher's username is unusable, if a student or class has another's sourcedId,
-    or if a sourcedId has lost its leading zeros.
+    or if a spreadsheet has damaged a sourcedId or a name.
     """
     draft = Draft(roster, now, pseudonym)
     draft.plan.skipped += [
-        IgnoredRow(issue.file, issue.line, "", issue.msg, "column") for issue in roster.unknown_columns
+        IgnoredRow(issue.file, issue.line, "", issue.msg, "name") for issue in roster.unknown_names
     ]
     plan_schools(draft)
     plan_classes(draft)

@@ -41,6 +41,7 @@ def plan_pupils(draft: Draft, enrolled: set[str]) -> dict[str, str]:
     def schools_of(user: User) -> set[str]:
         return {*user.orgs, at_school.get((user.sourced_id, "student"), "")} & draft.school_ids
 
+    _check_lost_letters(pupils, known)
     _check_newcomers(draft, pupils, known, schools_of)
     # A delta does not prove that a disabled student has left, but it may be about just that.
     check_sourced_ids(listed, known, leavers | _disabled_without_class(draft, enrolled), schools_of)
@@ -57,6 +58,23 @@ def plan_pupils(draft: Draft, enrolled: set[str]) -> dict[str, str]:
         _plan_pupil(draft, row, by_pseudonym.get(row.student_id))
         _report_unused_id(draft, user, row.student_id, is_new=row.student_id not in by_pseudonym)
     return student_ids
+
+
+def _check_lost_letters(pupils: list[User], known: dict[str, Student]) -> None:
+    """Raise `RosterError` if a name that is stored with letters beyond ASCII now has question marks.
+
+    A spreadsheet writes one for each letter that its code page lacks, and what is left can be valid UTF-8.
+    """
+    msg = "has ? in a name that is stored with letters; export the file again, and save it as UTF-8"
+    issues = [
+        Issue("users.csv", user.line, "givenName" if "?" in user.given_name else "familyName", msg)
+        for user in pupils
+        if "?" in name_of(user)
+        and (stored := known.get(user.sourced_id))
+        and not (stored.display_name.isascii() or "?" in stored.display_name)
+    ]
+    if issues:
+        raise RosterError(issues)
 
 
 def _report_unused_id(draft: Draft, user: User, student_id: str, *, is_new: bool) -> None:
