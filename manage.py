@@ -10,6 +10,7 @@ from django.core.management import execute_from_command_line
 from django.db import InterfaceError, OperationalError
 
 from gaia_site.env import SettingError
+from gaia_site.runtime import collect_less_often
 
 NO_DATABASE = (
     "This command needs the database. Start `make run` in another terminal, with the same GAIA_DATA_DIR if you set"
@@ -31,6 +32,7 @@ def check_command_line(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    collect_less_often()
     check_command_line(sys.argv[1:])
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
     if os.getpid() == 1:

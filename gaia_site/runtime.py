@@ -1,4 +1,4 @@
-"""Startup tuning of the operating system and Python for long-running server processes."""
+"""Startup tuning of the operating system and Python for GAIA's processes."""
 
 import gc
 import resource
@@ -14,13 +14,20 @@ def raise_open_file_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
+def collect_less_often() -> None:
+    """Raise the garbage collector's thresholds.
+
+    Little of what an import, a request or a step allocates becomes cyclic garbage. At the default thresholds,
+    looking for it takes a fifth of the time that GAIA needs to start.
+    """
+    gc.set_threshold(20_000, 20, 20)
+
+
 def tune_gc() -> None:
     """Make garbage collection cheaper. Call this once everything is loaded.
 
-    Freezing the loaded objects saves each full collection tens of milliseconds. The threshold is raised
-    because the objects of a request, command or step rarely form cycles, so collecting every 700 allocations
-    finds nothing.
+    Freezing the loaded objects saves each full collection tens of milliseconds.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(20_000, 20, 20)
+    collect_less_often()

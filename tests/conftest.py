@@ -27,6 +27,7 @@ from psycopg.errors import DeadlockDetected
 
 from gaia_site import env
 from gaia_site.embedded.servers import servers_in
+from gaia_site.runtime import tune_gc
 from tests.broker import OwnRedis
 from tests.folders import server_folder
 
@@ -198,6 +199,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = [
         item for unit in sorted(units.values(), key=lambda unit: _start_rank(unit[0])) for item in unit
     ]
+
+
+def pytest_collection_finish() -> None:
+    """Keep the collected tests and their modules out of the garbage collector's way."""
+    tune_gc()
 
 
 @pytest.hookimpl(optionalhook=True)
