@@ -169,3 +169,15 @@ def test_names_in_the_seat_table_are_centred_on_their_fields(teacher: Page, demo
 
     name, field = (teacher.locator(one).first.bounding_box() for one in ("th > label", "[data-seat]"))
     assert name["y"] + name["height"] / 2 == pytest.approx(field["y"] + field["height"] / 2, abs=2)
+
+
+def test_only_the_current_tab_is_underlined_in_a_contrast_theme(teacher: Page, demo: Demo) -> None:
+    teacher.emulate_media(forced_colors="active")
+    teacher.goto(f"{demo.live_path}trends/")
+
+    underlined = teacher.locator(".nav a, .tabs a").evaluate_all(
+        """(all) => all.filter((one) => getComputedStyle(one).borderBottomWidth !== "0px")
+          .map((one) => one.textContent.trim())"""
+    )
+
+    assert underlined == ["Trends", "8 weeks"]
