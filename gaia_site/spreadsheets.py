@@ -17,7 +17,8 @@ def download(name: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> H
     answer = HttpResponse(content_type="text/csv; charset=utf-8")
     answer["Content-Disposition"] = f'attachment; filename="{name}.csv"'
     answer.write("\ufeff")  # the byte order mark tells spreadsheets that this is UTF-8
-    table = csv.writer(answer)
+    # By default, LibreOffice also splits at semicolons and tabs that are not in quotes.
+    table = csv.writer(answer, quoting=csv.QUOTE_ALL)
     table.writerow(head)
     table.writerows([_FORMULA.sub("'", cell) for cell in row] for row in rows)
     return answer

@@ -334,6 +334,13 @@ def test_csv_export_gives_the_time_of_the_first_of_several_interventions(as_alic
     assert (row["help"], row["helped_at"]) == ("hinted, paired", first.isoformat(timespec="seconds"))
 
 
+@pytest.mark.parametrize("name", ["Wolski; Bartek", "Bartek\t=1+1"])
+def test_csv_export_quotes_the_other_characters_at_which_libreoffice_splits(as_alice, classroom, alert, name):
+    Student.objects.filter(student_id="s-0").update(display_name=name)
+
+    assert f',"{name}",' in page_of(as_alice, classroom, "signals-csv").text
+
+
 def test_csv_export_escapes_a_cell_that_starts_a_formula(as_alice, classroom, history):
     rows = csv.DictReader(
         io.StringIO(page_of(as_alice, classroom, "signals-csv").content.decode("utf-8-sig"))
