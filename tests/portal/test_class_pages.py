@@ -272,6 +272,8 @@ def test_trends_page_makes_at_most_20_queries(as_alice, classroom, history, djan
 
 
 def test_csv_export_lists_signals_and_logs_access_to_each_student(as_alice, classroom, history):
+    classroom.alerts.update(state="resolved", closed_at=F("detected_at") + dt.timedelta(minutes=6))
+
     answer = page_of(as_alice, classroom, "signals-csv", period="weeks")
     rows = list(csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig"))))
 
@@ -332,6 +334,30 @@ def test_csv_export_gives_the_time_of_the_first_of_several_interventions(as_alic
 
     (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
     assert (row["help"], row["helped_at"]) == ("hinted, paired", first.isoformat(timespec="seconds"))
+
+
+def test_csv_export_gives_a_visit_for_each_signal_that_the_student_had_at_the_time(
+    as_alice, alice, classroom, alert
+):
+    def pause_of(student_id):
+        return services.raise_alert(
+            classroom=classroom,
+            student_id=student_id,
+            app_name="fractions-lab",
+            alert_type="pause",
+            severity="warning",
+            details={"reason": "Paused for 40 s"},
+        )
+
+    pause_of("s-0")
+    pause_of("s-1")
+    services.record_intervention(alert.pk, who=alice, kind="hinted")
+    pause_of("s-0")
+
+    answer = page_of(as_alice, classroom, "signals-csv")
+
+    rows = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    assert [row["help"] for row in rows] == ["hinted", "hinted", "", ""]
 
 
 @pytest.mark.parametrize("name", ["Wolski; Bartek", "Bartek\t=1+1"])

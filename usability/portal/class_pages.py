@@ -18,7 +18,7 @@ from django_htmx.http import push_url
 from gaia_site import spreadsheets
 from usability import selectors, services
 from usability.errors import Conflict, Invalid, SeatsChanged
-from usability.models import TeacherDashboardAlert
+from usability.models import Intervention, TeacherDashboardAlert
 from usability.portal import trend_charts, words
 from usability.portal.decorators import teacher_page
 from usability.portal.forms import CUSTOM, OFFERED, BudgetForm, RulesForm, initial_data
@@ -88,7 +88,7 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     rows = list(
         selectors.exported_signals(classroom_id, who=request.user, since=period.since(end), until=end)
     )
-    pupils = sorted({alert.student_id for alert, _name, _seat in rows if alert.student_id})
+    pupils = sorted({alert.student_id for alert, *_others in rows if alert.student_id})
     services.log_accesses(request.user, student_ids=pupils, action="export_signals")
     name = re.sub(r"[^A-Za-z0-9]+", "-", request.classroom.name).strip("-") or "class"
     if len(rows) == EXPORTED_MAX:
@@ -98,9 +98,10 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     )
 
 
-def _csv_row(alert: TeacherDashboardAlert, name: str, seat: str) -> tuple[str, ...]:
+def _csv_row(
+    alert: TeacherDashboardAlert, name: str, seat: str, helped: list[Intervention]
+) -> tuple[str, ...]:
     ended = alert.event.ended_at if alert.event else alert.closed_at
-    helped = sorted(alert.interventions.all(), key=lambda intervention: intervention.at)
     return (
         _format_time(alert.detected_at),
         _format_time(ended) if ended else "",

@@ -3,7 +3,7 @@
 import datetime as dt
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from math import ceil
 from operator import attrgetter
@@ -403,6 +403,14 @@ def _pooled_effect(
 # ---------------------------------------------------------------- kinds of signals, ratings
 
 
+def _by_student(helped: Iterable[Intervention]) -> defaultdict[str | None, list[Intervention]]:
+    """Group visits by student, in time order. Those for a whole class are under None."""
+    to_student: defaultdict[str | None, list[Intervention]] = defaultdict(list)
+    for visit in sorted(helped, key=attrgetter("at")):
+        to_student[visit.alert.student_id].append(visit)
+    return to_student
+
+
 def _visits_for(alert: Any, to_student: list[Intervention]) -> set[uuid.UUID]:
     """Return the ids of the visits that count for `alert`, among those to its student, which are in time order.
 
@@ -414,7 +422,7 @@ def _visits_for(alert: Any, to_student: list[Intervention]) -> set[uuid.UUID]:
         for one in to_student
         if one.alert_id == alert.id or alert.created_at <= one.at <= (alert.closed_at or one.at)
     ]
-    if alert.helping_at and alert.closed_by is None:
+    if alert.helping_at and alert.closed_by_id is None:
         found += [one for one in to_student if alert.helping_at <= one.at <= alert.helping_at + WINDOW][:1]
     return {one.pk for one in found}
 
@@ -439,12 +447,19 @@ def _families(
     alerts = access.visible_alerts(who).filter(
         classroom_id=classroom_id, created_at__gte=since, created_at__lt=until, event__isnull=False
     )
-    to_student: dict[str | None, list[Intervention]] = defaultdict(list)
-    for visit in sorted(helped, key=attrgetter("at")):
-        to_student[visit.alert.student_id].append(visit)
+    to_student = _by_student(helped)
     visits: dict[str, set[uuid.UUID]] = defaultdict(set)
     dismissed: Counter[str] = Counter()
-    fields = ("id", "student_id", "alert_type", "state", "created_at", "helping_at", "closed_at", "closed_by")
+    fields = (
+        "id",
+        "student_id",
+        "alert_type",
+        "state",
+        "created_at",
+        "helping_at",
+        "closed_at",
+        "closed_by_id",
+    )
     for alert in alerts.exclude(event__severity=Severity.LOW).values_list(*fields, named=True):
         visits[alert.alert_type] |= _visits_for(alert, to_student[alert.student_id])
         dismissed[alert.alert_type] += alert.state == AlertState.DISMISSED
@@ -485,8 +500,8 @@ def _ratings(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> It
 
 def exported_signals(
     classroom_id: Any, *, who: Any, since: dt.datetime, until: dt.datetime
-) -> Iterator[tuple[TeacherDashboardAlert, str, str]]:
-    """Yield (alert, student's name, seat) for the class's alerts in the time range, oldest first.
+) -> Iterator[tuple[TeacherDashboardAlert, str, str, list[Intervention]]]:
+    """Yield (alert, student's name, seat, visits) for the class's alerts in the time range, both oldest first.
 
     At most the latest `EXPORTED_MAX` are included. The caller must record in the access log whose data it
     exports. Raise `NotFound` if `who` may not see the class.
@@ -502,9 +517,12 @@ def exported_signals(
         access.visible_alerts(who)
         .filter(classroom=classroom, detected_at__gte=since, detected_at__lt=until)
         .select_related("event")
-        .prefetch_related("interventions")
         .order_by("-detected_at", "-id")[:EXPORTED_MAX]
     )
+    helped = access.visible_interventions(who).filter(alert__classroom=classroom, at__gte=since)
+    to_student = _by_student(helped.select_related("alert"))
     for alert in reversed(list(alerts)):
         name, seat = people.get(alert.student_id, (alert.student_id or "", ""))
-        yield alert, name, seat
+        visits = to_student[alert.student_id]
+        counted = _visits_for(alert, visits)
+        yield alert, name, seat, [one for one in visits if one.pk in counted]
