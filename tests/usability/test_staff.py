@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 from django.contrib import admin
 from django.contrib.auth.models import Group, Permission
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 from django.urls import URLPattern, URLResolver, reverse
 
 from gaia_site.keys import issue_key
@@ -199,6 +201,17 @@ def test_deleting_a_class_with_alerts_is_refused_and_suggests_archiving(admin_cl
     assert "Is archived" in answer.text
     assert "permission" not in answer.text
     assert TeacherDashboardAlert.objects.exists()
+
+
+def test_refusing_to_delete_a_class_does_not_load_its_alerts(admin_client, room, raised):
+    raised()
+
+    with CaptureQueriesContext(connection) as asked:
+        answer = admin_client.get(reverse("admin:usability_classroom_delete", args=[room.pk]))
+
+    assert "Is archived" in answer.text
+    of_alerts = [one["sql"] for one in asked if 'FROM "teacher_dashboard_alerts"' in one["sql"]]
+    assert all("LIMIT" in sql for sql in of_alerts)
 
 
 def test_deleting_a_class_does_not_show_its_ratings_to_other_teachers(

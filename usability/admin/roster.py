@@ -32,7 +32,9 @@ from usability.ingest.decode import LINK_RULE, can_be_linked
 from usability.ingest.decode.ids import APP_NAME_LIMIT
 from usability.models import (
     Classroom,
+    ClassroomMetricsSnapshot,
     ClassroomTeacher,
+    DetectorProfile,
     Enrollment,
     FrustrationEvent,
     HelpRequest,
@@ -47,6 +49,12 @@ from usability.selectors.signals import name_of
 PUPILS_AT_ONCE = 50
 ERASE_S = 20.0
 LINES_A_READ = 500
+CLASS_RECORDS = (
+    *(TeacherDashboardAlert, ClassroomMetricsSnapshot, DetectorProfile),
+    # These would stay without a class, and so become visible to their students' other teachers.
+    *(FrustrationEvent, HelpRequest, SatisfactionRating),
+)
+"""The models whose rows keep their class from being deleted."""
 
 
 class RosteredFilter(admin.SimpleListFilter):
@@ -291,7 +299,7 @@ class ClassroomAdmin(RosterAdmin):
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> tuple[Any, Any, set[str], list[str]]:
         """Present undeletable related rows, such as alerts, as protected.
 
-        Nobody may delete them by hand, and Django's own message would send the admin looking for a
+        Nobody may delete them by hand. Django would load them all, and then send the admin looking for a
         permission.
         """
         if request.POST.get("post"):
@@ -299,16 +307,14 @@ class ClassroomAdmin(RosterAdmin):
             # only after its rows, whereas teachers and workers lock the class first.
             classrooms = Classroom.objects.filter(pk__in=[one.pk for one in objs])
             list(classrooms.select_for_update().order_by("pk").values("pk"))
-        deleted, counts, kept, protected = super().get_deleted_objects(objs, request)
-        # These would stay without a class, and so become visible to their students' other teachers.
-        for model in (FrustrationEvent, HelpRequest, SatisfactionRating):
-            if model.objects.filter(classroom__in=list(objs)).exists():
-                kept.add(model._meta.verbose_name)
+        kept = sorted(
+            str(model._meta.verbose_name)
+            for model in CLASS_RECORDS
+            if model.objects.filter(classroom__in=list(objs)).exists()
+        )
         if kept:
-            protected.append(
-                f"The class's records ({', '.join(sorted(map(str, kept)))}). Set “Is archived” instead."
-            )
-        return deleted, counts, set(), protected
+            return [], {}, set(), [f"The class's records ({', '.join(kept)}). Set “Is archived” instead."]
+        return super().get_deleted_objects(objs, request)
 
     @admin.display(description="taught by")
     def taught_by(self, classroom: Classroom) -> str:
