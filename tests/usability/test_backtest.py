@@ -586,6 +586,53 @@ def test_run_that_is_stopped_does_not_wait_for_its_processes(committed, room, le
         eventually(lambda: not children.intersection(multiprocessing.active_children()))
 
 
+@pytest.mark.django_db(transaction=True)
+def test_run_ends_at_its_time_limit_even_if_its_processes_hang(committed, room, lesson, monkeypatch):
+    monkeypatch.setattr("usability.backtest.run._is_small", lambda _spec: False)
+    give_up = Mock(side_effect=[None] * 20)
+
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("LOCK TABLE usability_metrics")  # so that no replay can end
+        with pytest.raises(TooLongError):
+            run(spec_for(room, lesson), processes=2, limit_s=0.5, on_progress=give_up)
+
+
+STOPPED_DURING_A_RESULT = """
+import contextlib, math, multiprocessing.connection, os, time
+import django
+
+def write_half_a_result(*_):
+    def send(pipe, _message):
+        os.write(pipe.fileno(), b"\\0")
+        child.counter.value = 1
+        time.sleep(60)
+    multiprocessing.connection.Connection._send_bytes = send
+
+def stop(done):
+    if done:
+        raise InterruptedError
+
+django.setup()
+from usability.backtest import child, run
+if __name__ == "__main__":
+    run._replay_in_child = write_half_a_result
+    with contextlib.suppress(InterruptedError):
+        run._run_in_processes(None, [None], 1, math.inf, stop)
+"""
+
+
+def test_process_exits_after_stopping_a_child_that_was_writing_its_result(settings, tmp_path):
+    script = tmp_path / "stopped.py"
+    script.write_text(STOPPED_DURING_A_RESULT)
+
+    subprocess.run(
+        [sys.executable, script],
+        env=os.environ | {"PYTHONPATH": str(settings.BASE_DIR)},
+        check=True,
+        timeout=90,
+    )
+
+
 STOPPED_WITH_A_POOL = """
 import multiprocessing, os, signal
 from concurrent.futures import ProcessPoolExecutor

@@ -1,8 +1,8 @@
 """A complete back-test: every classroom replayed under the present and the candidate policy, in parallel.
 
 One replay cannot be split between processes. A unit of work is therefore a classroom with both policies
-(*sides*), or with just one if there are fewer classrooms than processes. The time limit is checked between
-chunks.
+(*sides*), or with just one if there are fewer classrooms than processes. Child processes are terminated at the time
+limit. A run without them checks the limit between chunks.
 """
 
 import datetime as dt
@@ -132,9 +132,13 @@ def _run_in_processes(
         min(processes, len(units)), mp_context=context, initializer=child.begin, initargs=(database, shared)
     ) as pool:
         waiting = {pool.submit(_replay_in_child, spec, unit, deadline_s) for unit in units}
+        # Every child has started and has its own copy. With this one left open, the pool would wait forever for the
+        # rest of a result whose writer was terminated, and keep this process from exiting.
+        pool._result_queue._writer.close()  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
         results = []
         try:
             while waiting:
+                _check_time(deadline_s)  # a child checks only between chunks
                 ended, waiting = wait(waiting, timeout=POLL_S, return_when=FIRST_COMPLETED)
                 on_progress(shared.value)
                 results += [one.result() for one in ended]
@@ -175,8 +179,7 @@ def replay_unit(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Progress
     )
     with closing(chunks):  # free the connection, which is needed to record a failure
         for step in found:
-            if time.monotonic() > deadline_s:
-                raise TooLongError
+            _check_time(deadline_s)
             if isinstance(step, int):
                 add(step * len(sides))
             else:
@@ -187,6 +190,11 @@ def replay_unit(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Progress
     return UnitResult(
         classroom_id, dict(zip(sides, outcomes, strict=True)), frozenset(bins), max(1, hold_s) * 1000
     )
+
+
+def _check_time(deadline_s: float) -> None:
+    if time.monotonic() > deadline_s:
+        raise TooLongError
 
 
 def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
