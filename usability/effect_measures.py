@@ -156,7 +156,7 @@ GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_MIN}
 }
 # The bins in which a classmate was active and the student's latest metric was not from another classroom, and
 # whether enough were active for a lesson. The query stops at that number of classmates, and reads one row of each.
-# As in `policies.roster_at`, a classmate still counts on the day of leaving.
+# As in `policies.roster_during`, a classmate still counts on the day of leaving.
 _LESSON = f"""
 SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int, active.n = others.needed
 FROM {_STRETCHES}

@@ -332,13 +332,15 @@ def day_of(classroom: Classroom, at: dt.datetime) -> dt.date:
     return at.astimezone(zone_of(classroom.school.time_zone)).date()
 
 
-def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
-    """Return the students who had not left the classroom before the local date of `at`.
+def roster_during(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> frozenset[str]:
+    """Return the students who had joined the classroom by `until` and not left before the local date of `since`.
 
-    The day of leaving counts, because an enrollment is in force until the moment at which it is ended.
+    The day of leaving counts, because an enrollment is in force until the moment at which it is ended. Imported
+    work can be older than every enrollment. In that case, everybody is taken to have joined in time.
     """
-    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lt=day_of(classroom, at))
-    return frozenset(places.values_list("student_id", flat=True))
+    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lt=day_of(classroom, since))
+    joined = list(places.values_list("student_id", "created_at"))
+    return frozenset([one for one, at in joined if at <= until] or [one for one, _ in joined])
 
 
 def _active_for(classroom_ids: Collection[uuid.UUID]) -> QuerySet[DetectorProfile]:

@@ -45,6 +45,7 @@ from usability.models import (
     DetectorProfile,
     FrustrationEvent,
     ShadowCount,
+    Student,
     TeacherDashboardAlert,
 )
 from usability.policies import RoomPolicy, from_ms
@@ -194,6 +195,18 @@ def test_backtest_uses_the_roster_at_the_time_of_the_lesson(room, begin):
     room.enrollments.filter(student_id__gte="p2").update(ended_on=begin.date() + dt.timedelta(days=1))
 
     assert run(spec_for(room, written))[PRESENT]["alerts"] == 0
+
+
+def test_backtest_ignores_students_who_joined_after_its_period(room, begin):
+    """Two of six students make a lesson, in which leaving the app interrupts. Two of nine do not."""
+    room.enrollments.update(created_at=begin)
+    written = Lesson(room, begin).answers("p0", "+" * 40, every_s=15)
+    written.answers("p1", "+-", every_s=15, item="x").does(30, "p1", "blur")
+    written.store()
+    for number in range(3):
+        room.enrollments.create(student=Student.objects.create(student_id=f"new-{number}"))
+
+    assert run(spec_for(room, written))[PRESENT]["interrupting"] == 1
 
 
 def test_backtest_counts_a_student_whose_leaving_was_backdated_past_their_work(room, lesson):

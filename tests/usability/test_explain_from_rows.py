@@ -20,6 +20,7 @@ from usability.models import (
     Enrollment,
     FrustrationEvent,
     School,
+    Student,
     StudentAccess,
     TeacherDashboardAlert,
 )
@@ -547,6 +548,20 @@ def test_explanation_replays_a_student_as_enrolled_on_the_day_they_left(lesson, 
     Enrollment.objects.filter(student_id="p1").update(ended_on=lesson.at(60).date())
 
     assert accuracy(in_class(lesson, 60, who=operator)).status == "interrupted"
+
+
+def test_explanation_ignores_students_who_joined_later(lesson, alice, room):
+    """Two of six students make a lesson, in which leaving the app interrupts. Two of nine do not."""
+    room.enrollments.update(created_at=lesson.begin)
+    lesson.answers("p0", "+" * 40, every_s=15)
+    lesson.answers("p1", "+-", every_s=15, item="x").does(30, "p1", "blur")
+    lesson.store()
+    for number in range(3):
+        room.enrollments.create(student=Student.objects.create(student_id=f"new-{number}"))
+
+    found = in_class(lesson, 400, who=alice)
+
+    assert ("away", "interrupted") in [(one.family, one.status) for one in found.explanations]
 
 
 def test_explanation_omits_a_class_that_the_student_had_already_left(lesson, operator, other_room):

@@ -34,7 +34,7 @@ from usability.backtest.replay import Outcome, Raised, replay
 from usability.backtest.spec import BackTestSpec, SpecError, version_of
 from usability.kinds import AlertState, ProfileState
 from usability.models import Classroom, DetectorProfile, Intervention, TeacherDashboardAlert
-from usability.policies import RoomPolicy, from_ms, room_policies, roster_at, to_ms
+from usability.policies import RoomPolicy, from_ms, room_policies, roster_during, to_ms
 
 PRESENT, CANDIDATE = "present", "candidate"
 LIMIT_S = 600.0
@@ -198,9 +198,9 @@ def _check_time(deadline_s: float) -> None:
 
 
 def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
-    """Return the classroom's present and candidate policies, both with the roster at the start of the period."""
+    """Return the classroom's present and candidate policies, both with the roster of the period."""
     now, classroom = timezone.now(), _classroom(classroom_id)
-    roster = roster_at(classroom, spec.since)
+    roster = roster_during(classroom, spec.since, spec.until)
     # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
     roster |= rows.active_besides(roster, classroom_id, spec.since, spec.until)
     return {

@@ -49,7 +49,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
-from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms, with_profiles
+from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_during, to_ms, with_profiles
 from usability.profile_history import ProfileHistory
 from usability.querysets import OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT
 from usability.storage import partitions
@@ -269,7 +269,7 @@ def _policy_at(room: Classroom, student_id: str, at: datetime, *, is_present: bo
         until_ms = _snoozed_until_ms(room.pk, student_id, at)
         snoozed = {student_id: until_ms} if until_ms else {}
         controls = msgspec.structs.replace(controls, paused_until_ms=0, snoozed_until_ms=snoozed)
-    return replace(policy, roster=roster_at(room, at), controls=controls)
+    return replace(policy, roster=roster_during(room, at, at), controls=controls)
 
 
 def _snoozed_until_ms(classroom_id: uuid.UUID, student_id: str, at: datetime) -> int:
