@@ -403,6 +403,7 @@ def test_clock_a_year_ahead_for_some_hours_deletes_nothing(room):
     now = timezone.now()
     Lesson(room, now).answers("p1", "+").store()
     HelpRequest.objects.create(student_id="p1", app_name=APP, requested_at=now)
+    IngestBatch.objects.create(scope="s", batch_id="new", fingerprint=b"", received_at=now)
     Enrollment.objects.update(ended_on=now.date())
     duties = Duties(now)
     all_turns(duties, room, now, held=[0])
@@ -412,6 +413,7 @@ def test_clock_a_year_ahead_for_some_hours_deletes_nothing(room):
 
     assert (UsabilityMetric.objects.count(), HelpRequest.objects.count()) == (1, 1)
     assert Student.objects.count() == 6
+    assert IngestBatch.objects.exists()
 
 
 def test_clock_a_year_behind_does_not_rewind_the_hourly_rollup(room):

@@ -370,5 +370,7 @@ def _delete_batch(rows: QuerySet[Any]) -> int:
 
 def forget_batch_ids(now: dt.datetime) -> int:
     """Delete the oldest of the expired batch ids, and return their number."""
+    if not is_clock_trusted(now):
+        return 0
     before = now - BATCH_IDS_KEPT
     return delete_oldest("usability_ingestbatch", by="received_at", before=before, limit=BATCH_IDS_A_CALL)
