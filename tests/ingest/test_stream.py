@@ -159,6 +159,20 @@ async def test_new_entry_removes_a_single_old_one_from_a_quiet_stream(ingest: In
     assert client.xrange(key, old, old) == []
 
 
+async def test_entries_stay_in_the_stream_of_a_redis_whose_clock_is_behind(
+    ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    redis.Redis.from_url(settings.GAIA.redis_url).delete(
+        key_of(partition_of(classroom_id="", student_id="skewed"))
+    )
+    reader, unix_s = Reader(settings.GAIA.redis_url), time.time
+    monkeypatch.setattr(time, "time", lambda: unix_s() + 120)
+
+    await send_batch(ingest, metric(student_id="skewed"))
+
+    assert len(await reader.until(1, "skewed")) == 1
+
+
 async def test_stream_with_ids_ahead_of_the_clock_is_trimmed_by_length(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

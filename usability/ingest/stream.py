@@ -266,8 +266,11 @@ class Streamer:
         return taken
 
     async def _send(self, client: redis.asyncio.Redis) -> None:
+        # Entry ids come from Redis's clock. By another that is ahead, each entry would be trimmed as it is added.
+        async with asyncio.timeout(TIMEOUT_S):
+            now_s, _ = await client.time()
+        now_ms = now_s * 1000
         waiting, count = self._take()
-        now_ms = int(_unix_ms())
         pipeline = client.pipeline(transaction=False)
         for partition, parts in waiting.items():
             self._numbers[partition] += 1
@@ -298,7 +301,3 @@ class Streamer:
             # Skip an entry number: the gap tells readers that rows were dropped.
             self._numbers[partition] += 1
         DROPPED.inc(count)
-
-
-def _unix_ms() -> float:
-    return time.time() * 1000
