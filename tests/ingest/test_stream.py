@@ -275,6 +275,26 @@ async def test_tls_certificates_are_loaded_once_across_reconnects(monkeypatch: p
     assert len(read) == 1
 
 
+async def test_redis_that_is_full_of_old_entries_is_trimmed_and_accepts_entries_again(
+    own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "PAUSE_S", 0)
+    client, streamer = own_redis.client, stream.Streamer(own_redis.url)
+    row = (bytes(16), None, "after-the-peak", "maths", "keypress", 1.0, 0)
+    client.xadd(key_of(5), {FIELD: bytes(4_000_000)}, id="1-0")
+    client.xadd(key_of(6), {FIELD: b"recent"})
+    client.config_set("maxmemory", 4_000_000)
+
+    def is_published_after_a_batch() -> bool:
+        streamer.hand_over([Encoded([], range(0), {3: stream.packed([row])}, [])])
+        return client.xlen(key_of(3)) > 0
+
+    await until(is_published_after_a_batch)
+    await streamer.close()
+
+    assert (client.xlen(key_of(5)), client.xlen(key_of(6))) == (0, 1)
+
+
 async def test_publisher_stays_subscribed_while_idle_and_again_after_redis_restarts(
     own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:

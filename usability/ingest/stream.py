@@ -26,10 +26,11 @@ from typing import TYPE_CHECKING
 import msgspec
 import redis.asyncio
 from prometheus_client import Counter
-from redis.exceptions import RedisError
+from redis.exceptions import OutOfMemoryError, RedisError
 
 from gaia_site.broker import ONCE_MORE
 from usability.detection.observations import NO_METADATA, Observation, TypedMetadata, from_typed_metric
+from usability.stream_partition import PARTITIONS
 
 if TYPE_CHECKING:
     from usability.ingest.copy import Encoded
@@ -285,8 +286,10 @@ class Streamer:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 positions = (await pipeline.execute())[::2]
-        except BaseException:
+        except BaseException as error:
             DROPPED.inc(count)
+            if isinstance(error, OutOfMemoryError):
+                await _trim_all(client, before_ms=now_ms - KEEP_MS)
             raise
         self._ahead -= waiting.keys()
         self._ahead |= {
@@ -301,3 +304,15 @@ class Streamer:
             # Skip an entry number: the gap tells readers that rows were dropped.
             self._numbers[partition] += 1
         DROPPED.inc(count)
+
+
+async def _trim_all(client: redis.asyncio.Redis, *, before_ms: int) -> None:
+    """Remove the old entries of every stream.
+
+    A full Redis rejects XADD together with its trimming but still renews the expiry, so it would stay full.
+    """
+    pipeline = client.pipeline(transaction=False)
+    for partition in range(PARTITIONS):
+        pipeline.xtrim(key_of(partition), approximate=False, minid=before_ms)
+    async with asyncio.timeout(TIMEOUT_S):
+        await pipeline.execute()
