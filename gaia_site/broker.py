@@ -5,20 +5,25 @@ import logging
 from typing import Any
 
 from redis import ConnectionError as Ended
-from redis import Redis, ResponseError
+from redis import ReadOnlyError, Redis, ResponseError
 from redis.asyncio.connection import DefaultParser
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
+from redis.retry import Retry as BlockingRetry
 
 log = logging.getLogger("gaia.push")
 
 JOIN_AGAIN_S = 3.0
 
-ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended,))
+ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended, ReadOnlyError))
 """One retry for asyncio clients, which only discover on use that Redis has closed an idle connection.
 
-Timeouts are not retried, as that would double the wait for a hung Redis.
+Timeouts are not retried, as that would double the wait for a hung Redis. A write that a replica rejects is
+retried as with `FOLLOW_FAILOVER`.
 """
+
+FOLLOW_FAILOVER = BlockingRetry(NoBackoff(), 1, supported_errors=(ReadOnlyError,))
+"""One retry on a new connection for blocking clients. A demoted primary keeps its connections open."""
 
 
 class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]

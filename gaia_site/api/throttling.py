@@ -311,7 +311,7 @@ def _options() -> dict[str, Any]:
 
 @cache
 def _redis() -> redis.Redis:
-    return redis.Redis.from_url(settings.GAIA.redis_url, **_options())
+    return redis.Redis.from_url(settings.GAIA.redis_url, retry=broker.FOLLOW_FAILOVER, **_options())
 
 
 @cache

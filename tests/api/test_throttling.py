@@ -5,13 +5,19 @@ import math
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
 from itertools import chain
 
 import pytest
 import redis.asyncio
+from redis.connection import parse_url
 
 from gaia_site.api import throttling
 from gaia_site.api.throttling import Policy, allowance, take, take_async
+from tests.relay import RedisRelay
+
+new_client = throttling._redis.__wrapped__  # `frozen_rate_window` replaces `_redis`
 
 
 @pytest.fixture(autouse=True)
@@ -171,6 +177,33 @@ def test_unreachable_redis_is_bypassed_for_a_while(name, monkeypatch):
 
     assert not take("default", name("key")).is_over
     assert throttling._redis_paused_until_s > time.monotonic()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_requests_are_counted_at_the_new_primary_after_a_failover(
+    name, settings, monkeypatch, own_redis, is_async
+):
+    """The old primary has become a replica and keeps its connections open. New connections reach the new one."""
+    primary = throttling._redis()
+    with closing(RedisRelay()) as address:
+        new, address._to = address._to, parse_url(own_redis.url)
+        own_redis.client.execute_command(
+            "ACL", "SETUSER", new.get("username", "default"), "on", "nopass", "~*", "+@all"
+        )
+        settings.GAIA = replace(settings.GAIA, redis_url=address.url)
+        with new_client() as client:
+            async with throttling._redis_async.__wrapped__() as async_client:
+                monkeypatch.setattr(throttling, "_redis", lambda: client)
+                monkeypatch.setattr(throttling, "_redis_async", lambda: async_client)
+                client.ping()
+                await async_client.ping()
+                own_redis.client.replicaof("127.0.0.1", "9")
+                address._to, subject = new, name("key")
+
+                _ = await take_async("default", subject) if is_async else take("default", subject)
+
+    assert throttling._redis_paused_until_s == 0
+    assert primary.keys(f"*{subject}*")
 
 
 def test_student_limit_skips_redis_at_normal_rates_and_stops_a_flood(name, other_process):
