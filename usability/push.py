@@ -21,6 +21,7 @@ from prometheus_client import Counter
 from redis.exceptions import RedisError
 
 from gaia_site.broker import new_channel_in
+from gaia_site.telemetry import RetryLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -110,9 +111,13 @@ class HintSubscriber:
 
     async def _probe(self) -> None:
         """Send empty hints to detect outages, since a subscriber is not told when the broker fails."""
+        losses = RetryLog(log, "hints_lost")
         while True:
             await asyncio.sleep(PROBE_EVERY_S)
             self._missed_probes += 1
+            if self.is_broker_down:
+                # No command need have failed: a replica accepts a hint, but does not pass it to its primary.
+                losses.warn()
             if self._joined.is_set():
                 with suppress(OSError, RedisError):
                     # The in-memory layer expires group members after a day. With Redis, adding a member again

@@ -102,6 +102,18 @@ async def test_subscriber_detects_that_it_can_publish_but_not_receive(
     await until(lambda: not subscriber.is_broker_down)
 
 
+async def test_subscriber_whose_probes_vanish_without_an_error_logs_that_once(
+    at_own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(push, "PROBE_EVERY_S", 0.02)
+    monkeypatch.setattr(push, "_send", lambda _: asyncio.sleep(0))  # as if sent to a demoted primary
+    subscriber = push.HintSubscriber(lambda _: None)
+
+    await until(lambda: subscriber._missed_probes > 10)
+
+    assert caplog.messages.count("hints_lost") == 1
+
+
 async def test_subscriber_rejoins_its_expired_group_on_the_in_memory_layer(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
