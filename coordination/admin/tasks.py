@@ -20,7 +20,7 @@ from coordination.admin.attempts import RecentAttempts, ShortError
 from coordination.admin.window import ROWS_MAX, Window, badge, cluster_trouble, related_link_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.kinds import FINAL, DependencyPolicy
-from coordination.machine.scoring import MAX_CANDIDATES
+from coordination.machine.scoring import MAX_CANDIDATES, is_mismatch
 from coordination.models import DistributedTask, TaskAttempt
 from coordination.offers import FAILED_OR_CANCELLED
 from gaia_site.admin_site.row_page import RelatedLink
@@ -364,10 +364,10 @@ def answer_of(explained: dict[str, Any]) -> str:
     if not candidates:
         return "No session is online."
     # If some sessions match the task, it does not matter why the others do not.
-    if matching := [one for one in candidates if not any(map(_is_mismatch, one["reasons"]))]:
+    if matching := [one for one in candidates if not any(map(is_mismatch, one["reasons"]))]:
         [(reason, count)] = Counter(reason for one in matching for reason in one["reasons"]).most_common(1)
         return f"No session can claim this task now: {_readable_reason(reason)} ({count} of {len(matching)} that match it)."
-    mismatches = (reason for one in candidates for reason in one["reasons"] if _is_mismatch(reason))
+    mismatches = (reason for one in candidates for reason in one["reasons"] if is_mismatch(reason))
     [(reason, count)] = Counter(mismatches).most_common(1)
     return f"No session matches this task: {reason} ({count} of {len(candidates)} sessions)."
 
@@ -384,14 +384,9 @@ def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str
     ]
 
 
-def _is_mismatch(reason: str) -> bool:
-    """Return whether `reason` is a phrase such as "lacks gpu", and not a code for unavailability such as no_room."""
-    return " " in reason
-
-
 def _readable_reason(reason: str) -> str:
     """Turn a code into words. The underscores of a phrase may belong to a session or capability name."""
-    return reason if _is_mismatch(reason) else reason.replace("_", " ")
+    return reason if is_mismatch(reason) else reason.replace("_", " ")
 
 
 @admin.register(TaskAttempt)

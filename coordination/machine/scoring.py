@@ -107,6 +107,11 @@ def why_ineligible(session: Session, task: Task, stamp_ms: int) -> tuple[str, ..
     return tuple(filter(None, reasons))
 
 
+def is_mismatch(reason: str) -> bool:
+    """Return whether `reason` is a phrase such as "lacks gpu", and not a code for unavailability such as no_room."""
+    return " " in reason
+
+
 def obstacles(task: Task) -> tuple[str, ...]:
     """Return the reasons why no session at all can be given this task now."""
     found = []
@@ -256,8 +261,10 @@ def explain(state: State, task_id: str) -> Explanation | None:
         _candidate_of(state, session, task) for session in state.sessions.values() if session.is_online
     ]
     candidates.sort(key=lambda c: (c.score is None, -(c.score.total if c.score else 0), c.session_name))
-    # For a targeted task, only the target session's reasons matter, so it must survive the cut below.
-    candidates.sort(key=lambda c: c.session_name != task.spec.target_session)
+    # The reasons that matter are those of the target, or of the sessions that match. They must survive the cut below.
+    candidates.sort(
+        key=lambda c: (c.session_name != task.spec.target_session, any(map(is_mismatch, c.reasons)))
+    )
     return Explanation(
         task_id=task_id,
         status=task.status.value,

@@ -301,6 +301,19 @@ def test_explain_lists_the_target_session_despite_the_candidate_limit():
     assert (first.session_name, first.reasons) == ("zoe", ("paused",))
 
 
+def test_explain_lists_a_matching_session_that_is_unavailable_despite_the_candidate_limit():
+    driver = MachineDriver()
+    for number in range(scoring.MAX_CANDIDATES):
+        driver.register(f"ann-{number}")
+    driver.register("zoe", capabilities=("gpu",))
+    driver.submit(SessionTransition(session_name="zoe", to=SessionStatus.PAUSED))
+    driver.enqueue("t", required_capabilities=("gpu",))
+
+    first = scoring.explain(driver.machine.state, "t").candidates[0]
+
+    assert (first.session_name, first.reasons) == ("zoe", ("paused",))
+
+
 def test_explain_gives_reasons_and_score_components_per_candidate():
     driver = MachineDriver()
     driver.register("ann", lesson_id="L")
