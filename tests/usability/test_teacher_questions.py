@@ -267,6 +267,32 @@ def test_class_list_and_live_class_report_the_same_counts(room, alice, raised, n
     assert (card.needs_now, card.asked_for_help) == (tally.needs_now, tally.asked_for_help)
 
 
+def test_snoozed_student_is_being_helped_for_as_long_as_a_teacher_is_on_the_way(room, alice, raised):
+    alert = raised("p1")
+    services.snooze_alert(alert.pk, who=alice)
+
+    services.on_my_way(alert.pk, who=alice)
+    going = selectors.live_class(room.pk, who=alice)
+    services.undo(alert.pk, who=alice)
+    back = selectors.live_class(room.pk, who=alice)
+
+    assert (going.tally.being_helped, len(going.signals), going.snoozed) == (1, 1, ())
+    assert (back.tally.snoozed, back.signals, len(back.snoozed)) == (1, (), 1)
+
+
+def test_class_list_and_live_class_agree_on_a_new_signal_during_a_visit_to_a_snoozed_student(
+    room, alice, raised
+):
+    alert = raised("p1")
+    services.snooze_alert(alert.pk, who=alice)
+    services.on_my_way(alert.pk, who=alice)
+    raised("p1", alert_type="pause")
+
+    (card,) = selectors.classrooms_of(alice)
+
+    assert card.needs_now == selectors.live_class(room.pk, who=alice).tally.needs_now == 0
+
+
 def test_students_with_the_same_short_name_are_shown_with_full_names(room, alice, raised):
     Student.objects.filter(student_id="p1").update(display_name="Amara Okoye")
     raised("p1")

@@ -25,7 +25,7 @@ from usability.selectors.shapes import (
     Tally,
     Working,
 )
-from usability.selectors.signals import HELP_TYPES, in_order, roster_of, severity_of, signal_of, with_people
+from usability.selectors.signals import in_order, roster_of, rosters_of, signal_of, with_people
 from usability.stream_partition import partition_of_classroom
 from usability.worker import ownership
 
@@ -123,8 +123,10 @@ def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datet
 
 
 def is_snoozed(signal: Signal, now: dt.datetime) -> bool:
-    """Return whether the signal is snoozed at `now`. A help request never is."""
-    return signal.kind != "help" and signal.snoozed_until is not None and signal.snoozed_until > now
+    """Return whether the signal is snoozed at `now`. A help request never is, nor one with a teacher on the way."""
+    if signal.kind == "help" or signal.state == AlertState.HELPING:
+        return False
+    return signal.snoozed_until is not None and signal.snoozed_until > now
 
 
 def condition_of(
@@ -314,24 +316,19 @@ def classrooms_of(
         visible = visible.filter(pk__in=[classroom.pk for classroom in among])
     classrooms = list(visible.select_related("school").order_by("name", "id"))
     keys = [classroom.pk for classroom in classrooms]
-    enrolled: dict[uuid.UUID, list[str]] = {}
-    for classroom_id, student_id in (
-        Enrollment.objects.current().filter(classroom__in=keys).values_list("classroom_id", "student_id")
-    ):
-        enrolled.setdefault(classroom_id, []).append(student_id)
-    everyone = {student_id for ids in enrolled.values() for student_id in ids}
-    presence = presence_of(everyone, since=now - LOOK_BACK, until=now)
-    waiting: dict[uuid.UUID, list[TeacherDashboardAlert]] = {}
-    for alert in access.visible_alerts(who).filter(classroom__in=keys).open():
-        if _is_about_roster(alert, enrolled.get(alert.classroom_id, ())):
-            waiting.setdefault(alert.classroom_id, []).append(alert)
+    rosters = rosters_of(keys)
+    presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)
+    signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
+    for alert in with_people(access.visible_alerts(who).filter(classroom__in=keys).open()):
+        signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     profiles = active_profiles(classrooms)
     return [
         _class_card(
             classroom,
             profiles.get(classroom.pk),
-            waiting.get(classroom.pk, []),
-            [presence.get(key) for key in enrolled.get(classroom.pk, [])],
+            rosters[classroom.pk],
+            signals[classroom.pk],
+            presence,
             now,
         )
         for classroom in classrooms
@@ -352,32 +349,22 @@ def past_classrooms_of(teacher: Any) -> QuerySet[Classroom]:
 def _class_card(
     classroom: Classroom,
     profile: DetectorProfile | None,
-    alerts: Sequence[TeacherDashboardAlert],
-    presence: Sequence[Presence | None],
+    pupils: Mapping[str, Pupil],
+    signals: Sequence[Signal],
+    presence: Mapping[str, Presence],
     now: dt.datetime,
 ) -> ClassCard:
-    seen = [entry for entry in presence if entry is not None]
-    here = [entry for entry in seen if entry.classroom_id in (None, classroom.pk)]
-    of_pupils = [alert for alert in alerts if alert.student_id]
-    helped = {alert.student_id for alert in of_pupils if alert.state == AlertState.HELPING}
-    asked = {
-        alert.student_id
-        for alert in of_pupils
-        if alert.alert_type in HELP_TYPES and alert.state != AlertState.HELPING
-    }
-    severe = {
-        alert.student_id
-        for alert in of_pupils
-        if severity_of(alert) in SEVERE and not (alert.snoozed_until and alert.snoozed_until > now)
-    }
+    seen = [presence[key] for key in pupils if key in presence]
+    present = present_in(classroom.pk, pupils, presence)
+    tally = _tally(pupils, signals, present, now)
     return ClassCard(
         id=classroom.pk,
         name=classroom.name,
         subject=classroom.subject,
-        pupils=len(presence),
-        needs_now=len(severe - asked - helped),
-        asked_for_help=len(asked),
-        active=sum(1 for entry in here if now - entry.last_seen <= SILENT_AFTER),
+        pupils=len(pupils),
+        needs_now=tally.needs_now,
+        asked_for_help=tally.asked_for_help,
+        active=sum(1 for entry in present.values() if now - entry.last_seen <= SILENT_AFTER),
         has_data=bool(seen),
         last_metric_at=max((entry.last_seen for entry in seen), default=None),
         pause=_pause(classroom, profile, now),
