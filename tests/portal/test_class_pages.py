@@ -336,6 +336,23 @@ def test_csv_export_gives_the_time_of_the_first_of_several_interventions(as_alic
     assert (row["help"], row["helped_at"]) == ("hinted, paired", first.isoformat(timespec="seconds"))
 
 
+@pytest.mark.parametrize(("student_id", "other_type"), [(None, "class_stuck"), ("s-0", "recovered")])
+def test_csv_export_gives_no_visit_for_an_alert_that_was_not_on_the_card(
+    as_alice, alice, classroom, student_id, other_type
+):
+    fields = {"student_id": student_id, "app_name": "fractions-lab", "severity": "warning", "details": {}}
+    visited = services.raise_alert(
+        classroom=classroom, alert_type="accuracy" if student_id else "class_stuck", **fields
+    )
+    services.raise_alert(classroom=classroom, alert_type=other_type, **fields)
+    services.helped(visited.pk, who=alice, category="explained")
+
+    answer = page_of(as_alice, classroom, "signals-csv")
+
+    rows = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    assert [row["help"] for row in rows] == ["explained", ""]
+
+
 def test_csv_export_gives_a_visit_for_each_signal_that_the_student_had_at_the_time(
     as_alice, alice, classroom, alert
 ):

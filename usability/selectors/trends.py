@@ -416,7 +416,10 @@ def _visits_for(alert: Any, to_student: list[Intervention]) -> set[uuid.UUID]:
 
     A visit is recorded on the first alert of a card, but the teacher came for the card's other alerts too.
     After *On my way*, it can still be recorded once the alerts have ended by themselves.
+    An alert about the whole class has a card to itself, and a recovery is never among a card's other alerts.
     """
+    if alert.student_id is None or alert.alert_type == "recovered":
+        return {one.pk for one in to_student if one.alert_id == alert.id}
     found = [
         one
         for one in to_student
