@@ -325,6 +325,42 @@ def test_csv_export_uses_the_school_time_zone(as_alice, classroom, history):
     assert f"-{today}.csv" in answer["Content-Disposition"]
 
 
+@pytest.mark.parametrize(
+    ("ending", "ended"),
+    [
+        ({}, ""),
+        ({"closed_by": "evidence", "episode_closed_at": "2030-01-01T10:00:00Z"}, "2030-01-01T10:00:00+00:00"),
+    ],
+)
+def test_csv_export_does_not_end_a_signal_of_the_whole_class_with_the_teachers_tap(
+    as_alice, alice, classroom, ending, ended
+):
+    card = services.raise_alert(
+        classroom=classroom,
+        student_id=None,
+        app_name="lab",
+        alert_type="class_stuck",
+        severity="warning",
+        details={},
+    )
+    services.helped(card.pk, who=alice, category="explained")
+    classroom.alerts.update(details=ending)
+
+    answer = page_of(as_alice, classroom, "signals-csv")
+
+    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    assert row["ended"] == ended
+
+
+def test_csv_export_ends_a_signal_that_a_person_has_resolved(as_alice, classroom, history):
+    FrustrationEvent.objects.update(ended_at=None)
+
+    answer = page_of(as_alice, classroom, "signals-csv")
+
+    rows = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    assert {bool(row["ended"]) for row in rows} == {True}
+
+
 def test_csv_export_gives_the_time_of_the_first_of_several_interventions(as_alice, alice, classroom, alert):
     first = timezone.now()
     services.record_intervention(alert.pk, who=alice, kind="paired", now=first + dt.timedelta(minutes=5))

@@ -11,6 +11,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
 from django.utils import timezone
+from django.utils.dateparse import parse_datetime
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_GET, require_http_methods, require_POST
 from django_htmx.http import push_url
@@ -101,7 +102,7 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 def _csv_row(
     alert: TeacherDashboardAlert, name: str, seat: str, helped: list[Intervention]
 ) -> tuple[str, ...]:
-    ended = alert.event.ended_at if alert.event else alert.closed_at
+    ended = _end_of_signal(alert)
     return (
         _format_time(alert.detected_at),
         _format_time(ended) if ended else "",
@@ -120,6 +121,15 @@ def _csv_row(
         str(alert.details.get("item", "")),
         str(alert.details.get("skill", "")),
     )
+
+
+def _end_of_signal(alert: TeacherDashboardAlert) -> dt.datetime | None:
+    """Return when the alert's signal ended, which may be long after a teacher closed its card."""
+    if alert.event:
+        return alert.event.ended_at or alert.event.resolved_at
+    if alert.student_id is None and alert.how_it_ended is None:
+        return None
+    return parse_datetime(alert.details.get("episode_closed_at", "")) or alert.closed_at
 
 
 def _format_time(moment: dt.datetime) -> str:
