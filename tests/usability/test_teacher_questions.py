@@ -741,6 +741,16 @@ def test_trends_show_no_share_of_wrong_answers_for_fewer_than_five_students(
     assert found.spans[0].error_rate == error_rate
 
 
+def test_trends_do_not_count_a_student_who_joined_after_the_period(room, alice):
+    room.enrollments.exclude(student="p5").update(created_at=dt.datetime(2026, 9, 1, tzinfo=dt.UTC))
+    signalled("2026-09-08T10:00Z")
+    since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
+
+    found = selectors.trends(room.pk, who=alice, since=since, until=since + dt.timedelta(days=6))
+
+    assert (found.pupils, [week.pupils for week in found.spans]) == (5, [5])
+
+
 def test_trends_count_a_student_on_the_day_they_left(room, alice):
     room.enrollments.update(created_at=dt.datetime(2026, 9, 1, tzinfo=dt.UTC))
     signalled("2026-09-08T10:00Z")

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any
 
 from django.db import connection
-from django.db.models import F, Max, Q, Sum
+from django.db.models import Count, F, Max, Q, Sum
 
 from usability import access
 from usability.detection.kinds import Severity
@@ -148,8 +148,7 @@ def trends(
     )
     measured = [row for row in helped if row.effect is not None]
     help_kinds, unhelped = _effects_by_kind(measured, _comparable_moments(measured, classroom, since, until))
-    was_there = Q(ended_on=None) | Q(ended_on__gte=day_of(classroom, since))
-    pupils = Enrollment.objects.filter(was_there, classroom=classroom).values("student").distinct().count()
+    pupils = _pupil_count(classroom, since, until)
     return Trends(
         classroom_id=classroom.pk,
         name=classroom.name,
@@ -166,6 +165,19 @@ def trends(
         ratings=tuple(_ratings(classroom, since, until)),
         is_archived=classroom.is_archived,
     )
+
+
+def _pupil_count(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> int:
+    """Return how many students were enrolled during the period or, if it predates them all, afterwards.
+
+    Imported work can be older than every enrollment.
+    """
+    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lt=day_of(classroom, since))
+    counts = places.aggregate(
+        during=Count("student", distinct=True, filter=Q(created_at__lt=until)),
+        since=Count("student", distinct=True),
+    )
+    return counts["during"] or counts["since"]
 
 
 # Nearly every student stops to think once per lesson. If low-severity signals counted, a calm class would
@@ -220,7 +232,7 @@ WITH spans AS (
 SELECT starts_on,
        (SELECT count(DISTINCT student_id) FROM usability_enrollment
         WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on >= starts_on)
-          AND width_bucket(created_at, %(begins)s::timestamptz[]) <= span),
+          AND created_at < %(until)s AND width_bucket(created_at, %(begins)s::timestamptz[]) <= span),
        signals.pupils, coalesce(alerts.alerts, 0), coalesce(helped.helped, 0),
        ratings.mean, coalesce(ratings.n, 0), errors.error_rate
 FROM spans LEFT JOIN signals USING (span) LEFT JOIN alerts USING (span) LEFT JOIN helped USING (span)
