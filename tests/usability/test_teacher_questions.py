@@ -325,6 +325,25 @@ def test_names_are_sorted_without_regard_to_accents_strokes_and_case():
     assert sorted(set(names), key=name_sort_key) == names
 
 
+def test_budget_preview_of_too_many_alerts_keeps_the_rate(room, alice, raised, now, monkeypatch):
+    monkeypatch.setattr("usability.selectors.settings.PREVIEW_MAX", 2)
+    for hours in range(1, 5):
+        at = now - 60 * hours * MINUTE
+        raised(alert_type="help", now=at)
+        ClassroomMetricsSnapshot.objects.create(
+            classroom=room,
+            app_name=APP,
+            window_start=at,
+            window_end=at + 60 * MINUTE,
+            student_count=6,
+            active_count=6,
+        )
+
+    preview = selectors.budget_preview(room.pk, who=alice, alerts_per_10_min=1, burst=3, now=now)
+
+    assert (preview.interrupting, preview.per_hour) == (2, 1)
+
+
 def test_budget_preview_applies_global_quiet_hours(room, alice, raised, now):
     always = {"days": [1, 2, 3, 4, 5, 6, 7], "from": "00:00", "until": "00:00"}
     DetectorProfile.objects.create(quiet_hours=[always])

@@ -212,14 +212,16 @@ def budget_preview(
     except InvalidProfile:
         profile = Profile()
     since = now - PREVIEW_BACK
-    alerts = (
+    alerts = list(
         TeacherDashboardAlert.objects.filter(classroom=classroom, created_at__gte=since, created_at__lt=now)
         .exclude(alert_type="recovered")
-        .order_by("created_at", "id")
+        .order_by("-created_at", "-id")
         .values_list("created_at", "severity", "alert_type", "student_id", "details__held_back")[:PREVIEW_MAX]
     )
+    if len(alerts) == PREVIEW_MAX:
+        since = alerts[-1][0]  # so that the hours are those of the alerts that were read
     budget, interrupting, waiting = full(profile.budget), 0, 0
-    for at, severity, family, student_id, held_back in alerts:
+    for at, severity, family, student_id, held_back in reversed(alerts):
         offset = utc_offset_minutes(classroom.school.time_zone, at)  # per alert, because DST may have changed
         budget, verdict = decide(
             budget,
