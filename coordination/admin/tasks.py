@@ -252,6 +252,7 @@ class TaskAdmin(Window):
             explained = services.explain_task(task_id)
         except NotAvailable as error:
             messages.error(request, f"No response from the cluster: {error.detail}.")
+        target = task.target_session.session_name if task.target_session else ""
         return self.page(
             request,
             "admin/coordination/explain.html",
@@ -259,7 +260,7 @@ class TaskAdmin(Window):
             task=task,
             state=badge(task.status),
             explained=explained,
-            answer=answer_of(explained) if explained else "",
+            answer=answer_of(explained, target) if explained else "",
             trouble=cluster_trouble() if explained else "",
             way_out=CLAIMED_TASK_ADVICE,
             candidates=_candidates(explained or {}),
@@ -351,8 +352,8 @@ def _requeue(tasks: list[DistributedTask], by: Caller) -> list[object]:
     ]
 
 
-def answer_of(explained: dict[str, Any]) -> str:
-    """Summarize in one sentence why a task is or is not assigned."""
+def answer_of(explained: dict[str, Any], target: str = "") -> str:
+    """Summarize in one sentence why a task is or is not assigned. `target` names its target session, if any."""
     if explained["session_name"]:
         return f"This task is claimed by {explained['session_name']}."
     if explained["obstacles"]:
@@ -363,6 +364,11 @@ def answer_of(explained: dict[str, Any]) -> str:
         return f"{able} is the best match. Any eligible session can claim this task when its turn comes."
     if not candidates:
         return "No session is online."
+    if target:
+        reasons = next((one["reasons"] for one in candidates if one["session_name"] == target), ["offline"])
+        return (
+            f"This task is for {target}, which cannot claim it: {', '.join(map(_readable_reason, reasons))}."
+        )
     # If some sessions match the task, it does not matter why the others do not.
     if matching := [one for one in candidates if not any(map(is_mismatch, one["reasons"]))]:
         [(reason, count)] = Counter(reason for one in matching for reason in one["reasons"]).most_common(1)

@@ -1082,6 +1082,16 @@ def test_task_explanation_is_summarized_in_one_sentence(holder, obstacles, candi
     assert answer_of(explained) == sentence
 
 
+@pytest.mark.parametrize(
+    ("target", "why"), [([judged("zoe", "no_room", "lacks gpu")], "no room, lacks gpu"), ([], "offline")]
+)
+def test_explanation_of_a_targeted_task_gives_the_reasons_of_its_target(target, why):
+    others = [judged(name, "task is for session zoe") for name in ("ann", "ben")]
+    explained = {"session_name": "", "obstacles": [], "candidates": target + others}
+
+    assert answer_of(explained, "zoe") == f"This task is for zoe, which cannot claim it: {why}."
+
+
 def test_attempt_search_matches_session_name_and_task_key(client, operator, fleet):
     for term in ("east/1", "k1"):
         assert "bug_fix" in page(client, "coordination_taskattempt_changelist", q=term)
