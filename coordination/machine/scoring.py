@@ -50,8 +50,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """Why a task is or is not assigned.
 
-    `obstacles` concern the task itself, whatever the session. `candidates` lists the best first. `waited_ms`
-    is measured on the logical clock.
+    `obstacles` concern the task itself, whatever the session. `candidates` lists the best first.
     """
 
     task_id: str
@@ -252,8 +251,12 @@ def push_sessions(state: State) -> list[Session]:
     return sorted(eligible, key=lambda session: session.session_name)
 
 
-def explain(state: State, task_id: str) -> Explanation | None:
-    """Explain why a live task is or is not assigned, listing up to 100 sessions. None if it is not live."""
+def explain(state: State, task_id: str, *, now_ms: int = 0) -> Explanation | None:
+    """Explain why a live task is or is not assigned, listing up to 100 sessions. None if it is not live.
+
+    The wait is measured up to `now_ms` (Unix time), because the logical clock stands still while nothing has a
+    deadline. If the wall clock has been set back, the logical clock's wait is the longer one and counts instead.
+    """
     task = state.tasks.get(task_id)
     if task is None:
         return None
@@ -270,7 +273,7 @@ def explain(state: State, task_id: str) -> Explanation | None:
         status=task.status.value,
         obstacles=obstacles(task),
         session_name=task.claim.session_name if task.claim else "",
-        waited_ms=state.clock_ms - task.enqueued_ms,
+        waited_ms=max(state.clock_ms - task.enqueued_ms, now_ms - task.enqueued_stamp_ms),
         candidates=tuple(candidates[:MAX_CANDIDATES]),
     )
 

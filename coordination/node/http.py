@@ -217,7 +217,8 @@ class NodeInterface:
         return _packed(protocol.ReadIndex(self._replica.read(lambda state: state.revision)))
 
     async def _explain(self, rest: str, body: bytes) -> Response:
-        explained = self._replica.read(lambda state: explain(state, rest))
+        now_ms = time.time_ns() // 1_000_000
+        explained = self._replica.read(lambda state: explain(state, rest, now_ms=now_ms))
         if explained is None:
             return _refused(404, "the machine does not hold this task")
         return _packed(explained)

@@ -314,6 +314,15 @@ def test_explain_lists_a_matching_session_that_is_unavailable_despite_the_candid
     assert (first.session_name, first.reasons) == ("zoe", ("paused",))
 
 
+@pytest.mark.parametrize(("wall_ms", "waited_ms"), [(60_000, 60_000), (-60_000, 0)])
+def test_explain_counts_the_wait_while_the_logical_clock_stands_still(wall_ms, waited_ms):
+    driver = MachineDriver()
+    driver.enqueue("t")
+    state = driver.machine.state
+
+    assert scoring.explain(state, "t", now_ms=state.stamp_ms + wall_ms).waited_ms == waited_ms
+
+
 def test_explain_gives_reasons_and_score_components_per_candidate():
     driver = MachineDriver()
     driver.register("ann", lesson_id="L")
