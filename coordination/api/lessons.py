@@ -28,6 +28,7 @@ MINUTES_MAX = 1_000_000
 ABOUT_PRIORITY = (
     "From -1,000 to 1,000. It only orders lists of lessons. To run tasks sooner, raise their own `priority`."
 )
+ABOUT_TOTAL = "The number of tasks, not counting those that are cancelled or still wait to be queued."
 ABOUT_ESTIMATE = "Your own estimate, in minutes. It affects neither scheduling nor `eta_s`."
 
 
@@ -70,7 +71,7 @@ class LessonSerializer(RowSerializer):
         read_only_fields = fields
         extra_kwargs = help_texts(
             priority="Only orders lists of lessons.",
-            tasks_total="The number of tasks, not counting cancelled ones.",
+            tasks_total=ABOUT_TOTAL,
             estimated_duration_minutes="Your own estimate. It has no effect on scheduling.",
         )
 
@@ -149,7 +150,7 @@ class ChangedLessonSerializer(StrictSerializer):
 class ProgressSerializer(serializers.Serializer):
     """The progress of a lesson."""
 
-    tasks_total = serializers.IntegerField(help_text="The number of tasks, not counting cancelled ones.")
+    tasks_total = serializers.IntegerField(help_text=ABOUT_TOTAL)
     tasks_completed = serializers.IntegerField()
     tasks_failed = serializers.IntegerField()
     tasks_pending = serializers.IntegerField()
