@@ -7,6 +7,7 @@ from django.utils import timezone
 
 from tests.plans import execute, most_read, use_scratch_table
 from usability import models
+from usability.storage import hours
 from usability.worker import duties
 from usability.xapi import store
 
@@ -104,3 +105,19 @@ def test_xapi_batch_does_not_scan_a_table_that_was_empty_at_first(table, column)
     )
 
     assert BATCH <= most_read(table, forget_xapi) < 10 * BATCH
+
+
+def test_search_for_expired_hours_reads_few_rows_where_older_ones_were_deleted():
+    if hours.is_aggregate():
+        pytest.skip("TimescaleDB maintains the rollup on this server")
+    use_scratch_table(hours.TABLE)
+    execute(
+        f"INSERT INTO {hours.TABLE} (student_id, hour, app_name, metric_type, classroom_id)"
+        " SELECT 'p' || n % 5, now() - days * interval '1 day', 'maths', n, gen_random_uuid()"
+        f" FROM generate_series(1, {ROWS}) n, unnest(ARRAY[1, 400]) days ORDER BY n"
+    )
+    assert hours.drop_expired() == ROWS
+    execute(f"ANALYZE {hours.TABLE}")
+
+    assert most_read(hours.TABLE, hours.drop_expired) < ROWS / 10
+    assert models.MetricHour.objects.count() == ROWS

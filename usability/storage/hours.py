@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
-from usability.models import MetricHour, MetricHoursMark
+from gaia_site.database.plans import prefer_index_scans
+from usability.models import MetricHoursMark
 from usability.querysets import CLOCKS_APART, TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
 from usability.storage import partitions
 
@@ -81,7 +82,6 @@ CREATE_TABLE = (
     last_received timestamptz NOT NULL,
     PRIMARY KEY ({_KEY})
 ) WITH (fillfactor = 80)""",
-    # For deleting expired hours.
     f"CREATE INDEX metric_hour_by_time ON {TABLE} USING brin (hour)",
 )
 # Real-time aggregation makes the view compute from the raw rows whatever is not materialized yet. With no
@@ -135,6 +135,19 @@ _ADD_ROLLUP_ROWS = _ADD.format(
     " AND (student_id, date_bin('1 hour', \"timestamp\", TIMESTAMPTZ '2000-01-01Z'), app_name, metric_type,"
     f" {_CLASS}) IN (SELECT * FROM unnest(%s::text[], %s::timestamptz[], %s::text[], %s::text[], %s::uuid[]))"
 )
+# This visits each student's first row by the primary key (a loose index scan). The BRIN index is of no use here:
+# its summaries still cover deleted rows, so after two retention periods it matches every page.
+_DELETE_EXPIRED = f"""
+WITH RECURSIVE firsts AS (
+  (SELECT student_id, hour FROM {TABLE} ORDER BY student_id, hour LIMIT 1)
+  UNION ALL
+  SELECT following.* FROM firsts, LATERAL (
+    SELECT student_id, hour FROM {TABLE} WHERE student_id > firsts.student_id ORDER BY student_id, hour LIMIT 1
+  ) AS following
+)
+DELETE FROM {TABLE}
+WHERE student_id = ANY(ARRAY(SELECT student_id FROM firsts WHERE hour < %(oldest)s)) AND hour < %(oldest)s
+"""  # noqa: S608 - a constant
 # The time since the refresh last succeeded, and how often it should. It cannot have run before the server started
 # or the aggregate was created. Depending on the version, its job is listed under the view or under its hypertable.
 _LAST_REFRESH = f"""
@@ -375,4 +388,6 @@ def drop_expired() -> int:
     # A hypertable without rows has no chunks, and so no days.
     days = partitions.existing_days() or [partitions.oldest_kept(timezone.now().date())]
     oldest = dt.datetime.combine(days[0], dt.time(), tzinfo=dt.UTC)
-    return MetricHour.objects.filter(hour__lt=oldest).delete()[0]
+    with prefer_index_scans(), connection.cursor() as cursor:
+        cursor.execute(_DELETE_EXPIRED, {"oldest": oldest})
+        return cursor.rowcount
