@@ -31,11 +31,14 @@ from coordination.models import (
     TaskAttempt,
 )
 from gaia_site.database.background import Batcher, release_connection
+from gaia_site.database.plans import without_prepared_statements
 from gaia_site.database.statements import Statement
 
 WRITE_SHOWN_S = 1.0
 """How long the response to a write waits for the projection to include that write."""
 PROJECTION_WAIT_S = 5.0
+ETA_TASKS = 1_000
+"""How many of a lesson's latest completions its estimate is based on. An old lesson may have millions."""
 _POLL_S = 0.005
 
 
@@ -183,11 +186,12 @@ class LessonProgress:
 def lesson_progress(lesson_id: uuid.UUID) -> LessonProgress:
     """Return a lesson's progress. Raises NotFound.
 
-    The estimate is the number of tasks left, times the mean duration of the completed attempts, divided by
-    the number of tasks running now (at least one). It is 0 if no task is left, and otherwise None until the
-    first task completes.
+    The estimate is the number of tasks left, times the mean duration of the latest `ETA_TASKS` completions,
+    divided by the number of tasks running now (at least one). It is 0 if no task is left, and otherwise None
+    until the first task completes.
     """
-    found = Lesson.objects.filter(pk=lesson_id).with_progress().first()
+    with without_prepared_statements():  # a generic plan does not know how rare the counted statuses are
+        found = Lesson.objects.filter(pk=lesson_id).with_progress().first()
     if found is None:
         raise NotFound("lesson", lesson_id)
     left = found.tasks_pending + found.tasks_running
@@ -205,11 +209,12 @@ def lesson_progress(lesson_id: uuid.UUID) -> LessonProgress:
 def _eta_s(lesson_id: uuid.UUID, left: int, running: int) -> float | None:
     if not left:
         return 0.0
+    completed = DistributedTask.objects.filter(lesson_id=lesson_id, status="completed")
+    latest = completed.order_by("-completed_at").values("pk")[:ETA_TASKS]
     # Skip negative durations: an attempt that began while a clock was ahead can end before its start.
-    done = TaskAttempt.objects.filter(
-        task__lesson_id=lesson_id, outcome="completed", ended_at__gte=F("started_at")
-    )
-    mean: timedelta | None = done.aggregate(mean=Avg(F("ended_at") - F("started_at")))["mean"]
+    done = TaskAttempt.objects.filter(task__in=latest, outcome="completed", ended_at__gte=F("started_at"))
+    with without_prepared_statements():  # the best index depends on the size of the lesson
+        mean: timedelta | None = done.aggregate(mean=Avg(F("ended_at") - F("started_at")))["mean"]
     return None if mean is None else left * mean.total_seconds() / max(1, running)
 
 

@@ -161,8 +161,9 @@ class ProgressSerializer(serializers.Serializer):
     eta_s = serializers.FloatField(
         allow_null=True,
         help_text=(
-            "The estimated seconds until all tasks are finished, from the mean time of completed "
-            "attempts. 0 if no task is left; otherwise null until the first completion."
+            "The estimated seconds until all tasks are finished, from the mean time of the latest "
+            f"{selectors.ETA_TASKS:,} completions. 0 if no task is left; otherwise null until the first "
+            "completion."
         ),
     )
 

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 
 from django.conf import settings
 from django.db import models
-from django.db.models import Count, F, Q
+from django.db.models import Count, F, FilteredRelation, Q
 from django.utils import timezone
 
 from coordination.models.choices import LIVE_CLAIM, LessonStatus, known_choice, one_of
@@ -46,10 +46,12 @@ class LessonQuerySet(models.QuerySet["Lesson"]):
 
     def with_progress(self) -> LessonQuerySet:
         """Annotate each lesson with the counts `tasks_pending`, `tasks_running` and `tasks_cancelled`."""
-        return self.annotate(
-            tasks_pending=Count("tasks", filter=Q(tasks__status="pending")),
-            tasks_running=Count("tasks", filter=Q(tasks__status__in=LIVE_CLAIM)),
-            tasks_cancelled=Count("tasks", filter=Q(tasks__status="cancelled")),
+        # The join leaves out completed and failed tasks, of which an old lesson has millions.
+        is_counted = Q(tasks__status__in=("pending", *LIVE_CLAIM, "cancelled"))
+        return self.annotate(counted=FilteredRelation("tasks", condition=is_counted)).annotate(
+            tasks_pending=Count("counted", filter=Q(counted__status="pending")),
+            tasks_running=Count("counted", filter=Q(counted__status__in=LIVE_CLAIM)),
+            tasks_cancelled=Count("counted", filter=Q(counted__status="cancelled")),
         )
 
     def refresh_progress(self, now: datetime | None = None) -> int:

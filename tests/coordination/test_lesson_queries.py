@@ -10,6 +10,7 @@ from coordination.errors import NotFound
 from coordination.models import DistributedLock, Lesson, Project, SessionAffinity
 from tests.coordination import rows
 from tests.coordination.rows import NOW, minutes
+from tests.plans import execute, most_read, use_scratch_table
 
 pytestmark = pytest.mark.django_db
 
@@ -88,6 +89,36 @@ def test_lesson_progress_counts_by_status_and_estimates_from_attempts():
     assert (progress.percent, progress.eta_s) == (25.0, 3 * 120.0)
     with pytest.raises(NotFound):
         selectors.lesson_progress(uuid.uuid4())
+
+
+def test_lesson_progress_estimates_from_the_latest_completions(monkeypatch):
+    monkeypatch.setattr(selectors, "ETA_TASKS", 2)
+    lesson = rows.lesson()
+    for ended in (3, 1, 5):
+        done = rows.task(lesson=lesson, status="completed", completed_at=minutes(ended))
+        rows.attempt(done, outcome="completed", ended_at=minutes(ended))
+    rows.task(lesson=lesson)
+
+    assert selectors.lesson_progress(lesson.pk).eta_s == 4 * 60.0
+
+
+@pytest.mark.parametrize("table", ["coordination_distributedtask", "coordination_taskattempt"])
+def test_lesson_progress_does_not_read_the_lessons_whole_history(monkeypatch, table):
+    monkeypatch.setattr(selectors, "ETA_TASKS", 10)
+    lesson = rows.lesson()
+    use_scratch_table("coordination_distributedtask")
+    use_scratch_table("coordination_taskattempt")
+    execute(
+        "WITH tasks AS (INSERT INTO coordination_distributedtask (id, lesson_id, status, completed_at)"
+        " SELECT gen_random_uuid(), %s, CASE n WHEN 1 THEN 'pending' ELSE 'completed' END,"
+        " now() - n * interval '1 s' FROM generate_series(1, 5000) n RETURNING id)"
+        " INSERT INTO coordination_taskattempt (id, task_id, outcome, started_at, ended_at)"
+        " SELECT id, id, 'completed', now(), now() FROM tasks",
+        lesson.pk,
+    )
+    execute("ANALYZE coordination_distributedtask, coordination_taskattempt")
+
+    assert most_read(table, lambda: selectors.lesson_progress(lesson.pk)) < 100
 
 
 @pytest.mark.parametrize(
