@@ -490,7 +490,7 @@ def test_rollup_matches_raw_rows_after_each_refresh_on_either_store(monkeypatch,
 
 
 @pytest.mark.django_db
-def test_rollup_is_indexed_only_by_student_and_by_hour():
+def test_rollup_is_indexed_by_student_and_only_an_aggregate_also_by_hour():
     table = hours.TABLE
     with connection.cursor() as cursor:
         if hours.is_aggregate():
@@ -502,7 +502,9 @@ def test_rollup_is_indexed_only_by_student_and_by_hour():
             "SELECT pg_get_indexdef(indexrelid, 1, true) FROM pg_index WHERE indrelid = %s::regclass", [table]
         )
 
-        assert sorted(column for (column,) in cursor.fetchall()) == ["hour", "student_id"]
+        columns = sorted(column for (column,) in cursor.fetchall())
+
+    assert columns == (["hour", "student_id"] if hours.is_aggregate() else ["student_id"])
 
 
 @pytest.mark.django_db(transaction=True)

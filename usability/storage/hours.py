@@ -82,7 +82,6 @@ CREATE_TABLE = (
     last_received timestamptz NOT NULL,
     PRIMARY KEY ({_KEY})
 ) WITH (fillfactor = 80)""",
-    f"CREATE INDEX metric_hour_by_time ON {TABLE} USING brin (hour)",
 )
 # Real-time aggregation makes the view compute from the raw rows whatever is not materialized yet. With no
 # start offset, the policy picks up late rows and imports of any age, and it only recomputes the periods that
@@ -135,8 +134,8 @@ _ADD_ROLLUP_ROWS = _ADD.format(
     " AND (student_id, date_bin('1 hour', \"timestamp\", TIMESTAMPTZ '2000-01-01Z'), app_name, metric_type,"
     f" {_CLASS}) IN (SELECT * FROM unnest(%s::text[], %s::timestamptz[], %s::text[], %s::text[], %s::uuid[]))"
 )
-# This visits each student's first row by the primary key (a loose index scan). The BRIN index is of no use here:
-# its summaries still cover deleted rows, so after two retention periods it matches every page.
+# This visits each student's first row by the primary key (a loose index scan). A BRIN index on the hour would not do:
+# its summaries still cover deleted rows, so after two retention periods it would match every page.
 _DELETE_EXPIRED = f"""
 WITH RECURSIVE firsts AS (
   (SELECT student_id, hour FROM {TABLE} ORDER BY student_id, hour LIMIT 1)
