@@ -190,7 +190,7 @@ async def test_requests_are_counted_at_the_new_primary_after_a_failover(
         own_redis.client.execute_command(
             "ACL", "SETUSER", new.get("username", "default"), "on", "nopass", "~*", "+@all"
         )
-        settings.GAIA = replace(settings.GAIA, redis_url=address.url)
+        settings.GAIA = replace(settings.GAIA, redis_url=f"{address.url}/{new.get('db', 0)}")
         with new_client() as client:
             async with throttling._redis_async.__wrapped__() as async_client:
                 monkeypatch.setattr(throttling, "_redis", lambda: client)
