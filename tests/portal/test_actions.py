@@ -631,3 +631,18 @@ def test_no_undo_is_offered_if_a_co_teacher_already_took_the_action(as_alice, bo
     services.dismiss_alert(alert.pk, who=bob)
 
     assert "Undo" not in tap(as_alice, classroom, alert, "dismiss").content.decode()
+
+
+def test_toast_of_seen_does_not_call_back_on_track_a_false_alarm(as_alice, classroom, alert):
+    alert.alert_type = "recovered"
+    alert.save()
+
+    assert "Seen: Bartek W." in tap(as_alice, classroom, alert, "dismiss").text
+
+
+def test_student_page_does_not_call_a_help_request_snoozed(as_alice, alice, classroom, alert):
+    alert.alert_type = "help"
+    alert.save()
+    services.snooze_alert(alert.pk, who=alice)
+
+    assert "Snoozed until" not in as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).text

@@ -478,3 +478,37 @@ def test_explanation_does_not_backdate_a_delayed_interruption(room, alice, lesso
         "listed",
         "interrupted",
     ]
+
+
+def test_card_that_was_snoozed_before_the_help_is_shown_when_it_reopens(room, alice, lesson):
+    lesson.answers("p1", "-" * 40, every_s=12, item="8")
+    watch, card = Watch(lesson).until(100), room.alerts.get()
+    services.snooze_alert(card.pk, who=alice, now=lesson.at(100))
+    services.helped(card.pk, who=alice, category="explained", now=lesson.at(110))
+
+    watch.until(460, step_s=60)
+
+    live = selectors.live_class(room.pk, who=alice, now=lesson.at(460))
+    assert ([one.alert_id for one in live.signals], live.snoozed) == ([card.pk], ())
+
+
+@pytest.mark.parametrize("step", [services.snooze_alert, services.dismiss_alert, services.resolve_alert])
+def test_answering_a_relapse_does_not_uncover_back_on_track(room, alice, lesson, step):
+    lesson.answers("p1", "-" * 6 + "+" * 9 + "-" * 25, every_s=12, item="8")
+    Watch(lesson).until(480, step_s=60)
+    recovery, relapse = room.alerts.open().order_by("created_at")
+    assert (recovery.alert_type, relapse.alert_type) == ("recovered", "accuracy")
+
+    step(relapse.pk, who=alice, now=lesson.at(480))
+
+    assert selectors.live_class(room.pk, who=alice, now=lesson.at(480)).signals == ()
+
+
+def test_back_on_track_outlives_an_earlier_signal_a_low_one_and_a_help_request(alice, raised):
+    earlier, recovery = raised(), raised(alert_type="recovered", severity="info")
+
+    for alert in (earlier, raised(severity="info"), raised(alert_type="help"), raised("p2")):
+        services.resolve_alert(alert.pk, who=alice)
+
+    recovery.refresh_from_db()
+    assert recovery.is_open

@@ -211,6 +211,7 @@ TOASTS = {
     "undo": gettext_lazy("Undone: %(name)s"),
 }
 ALREADY_ON_THE_WAY = gettext_lazy("%(helper)s is already on the way to %(name)s")
+SEEN = gettext_lazy("Seen: %(name)s")
 
 
 @require_POST
@@ -250,6 +251,8 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
         helpers = (access.get_alert(who, alert.pk).helping_by for alert in alerts)
         helper = next((user for user in helpers if user not in (None, who)), None)
     sentence = ALREADY_ON_THE_WAY if helper else TOASTS[verb]
+    if verb == "dismiss" and signal.alert_type == "recovered":
+        sentence = SEEN
     context = {
         "sentence": sentence % {"name": _name_on_toast(signal, verb), "helper": isolated(name_of(helper))},
         # An alert that a person has closed, as with the first tap of a double tap, has no card for a visit.

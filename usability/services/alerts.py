@@ -440,7 +440,26 @@ def _apply_step(
             before["intervention"] = str(kept.pk)
         AlertStep.objects.create(alert=alert, actor=person(who), verb=verb, at=now, before=before)
         hint_after_commit(alert.classroom_id, seq)
+        if verb in CLOSING or verb == AlertVerb.SNOOZE:
+            _expire_recoveries_before(alert, now)
     return alert
+
+
+def _expire_recoveries_before(alert: TeacherDashboardAlert, now: dt.datetime) -> None:
+    """Expire the student's *Back on track* if `alert` is a relapse, or it would take the place of that card."""
+    if alert.student_id is None or alert.alert_type == "help" or alert.severity == AlertSeverity.INFO:
+        return
+    outdated = TeacherDashboardAlert.objects.open().filter(
+        classroom=alert.classroom_id,
+        student=alert.student_id,
+        alert_type="recovered",
+        first_seq__lt=alert.first_seq,
+    )
+    for recovery in outdated.select_for_update(no_key=True):
+        recovery.state, recovery.closed_at = AlertState.EXPIRED, now
+        recovery.seq = take_seq(alert.classroom_id)
+        recovery.save()
+        hint_after_commit(alert.classroom_id, recovery.seq)
 
 
 def _add_intervention(

@@ -62,9 +62,10 @@ def outlasts_help(alert: TeacherDashboardAlert, changed_ms: int) -> bool:
 
 
 def reopen(alert: TeacherDashboardAlert) -> None:
-    """Make a closed alert new again."""
+    """Make a closed alert new again, without the visit or the snooze from before it closed."""
     alert.state, alert.closed_at, alert.closed_by = AlertState.NEW, None, None
     alert.helping_at, alert.helping_by = None, None
+    alert.snoozed_until, alert.snoozed_by = None, None
 
 
 def resume(alert: TeacherDashboardAlert) -> None:

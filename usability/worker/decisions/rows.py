@@ -21,7 +21,7 @@ ROWS_A_STATEMENT = 500
 _EVENT_FIELDS = ("severity", "details", "revision", "ended_at", "resolved_at", "updated_at")
 _ALERT_FIELDS = (
     *("severity", "details", "seq", "is_interrupting", "updated_at"),
-    *("state", "closed_at", "closed_by", "helping_at", "helping_by"),
+    *("state", "closed_at", "closed_by", "helping_at", "helping_by", "snoozed_until", "snoozed_by"),
 )
 _LINK_OWN = """
 UPDATE usability_helprequest r SET alert_id = n.alert FROM unnest(%s::uuid[], %s::uuid[]) AS n(alert, request)
