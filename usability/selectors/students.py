@@ -7,6 +7,7 @@ from django.db.models import F, Q
 from django.db.models.functions import Coalesce
 from django.utils import timezone
 
+from gaia_site.database.plans import without_prepared_statements
 from usability import access
 from usability.effect_measures import RIGHT_ANSWERS
 from usability.effects import INSUFFICIENT
@@ -207,7 +208,9 @@ def interventions_of(
     )
     if app_name is not None:
         rows = rows.filter(alert__app_name=app_name)
-    return [help_of(row) for row in rows[:ROWS_LIMIT]]
+    # A generic plan assumes a short time range, and would read everybody's interventions in it.
+    with without_prepared_statements():
+        return [help_of(row) for row in rows[:ROWS_LIMIT]]
 
 
 def help_of(row: Intervention) -> Help:

@@ -141,7 +141,7 @@ def trends(
     classroom = access.get_classroom(who, classroom_id)
     helped = list(
         access.visible_interventions(who)
-        .filter(alert__classroom=classroom, at__gte=since, at__lt=until)
+        .filter(classroom_id=classroom.pk, at__gte=since, at__lt=until)
         .select_related("alert__event")
         .prefetch_related("alert__steps")
         .order_by("kind", "at", "id")
@@ -216,9 +216,9 @@ WITH spans AS (
   WHERE classroom_id = %(room)s AND created_at >= %(since)s AND created_at < %(until)s
     AND is_interrupting GROUP BY 1
 ), helped AS (
-  SELECT width_bucket(i.at, %(begins)s::timestamptz[]) AS span, count(*) AS helped
-  FROM usability_intervention i JOIN teacher_dashboard_alerts a ON a.id = i.alert_id
-  WHERE a.classroom_id = %(room)s AND i.at >= %(since)s AND i.at < %(until)s GROUP BY 1
+  SELECT width_bucket(at, %(begins)s::timestamptz[]) AS span, count(*) AS helped
+  FROM usability_intervention
+  WHERE classroom_id = %(room)s AND at >= %(since)s AND at < %(until)s GROUP BY 1
 ), ratings AS (
   SELECT width_bucket(created_at, %(begins)s::timestamptz[]) AS span, avg(rating)::float AS mean, count(*) AS n
   FROM {_DAILY_RATINGS} GROUP BY 1
@@ -534,7 +534,7 @@ def exported_signals(
         .select_related("event")
         .order_by("-detected_at", "-id")[:EXPORTED_MAX]
     )
-    helped = access.visible_interventions(who).filter(alert__classroom=classroom, at__gte=since)
+    helped = access.visible_interventions(who).filter(classroom_id=classroom.pk, at__gte=since)
     to_student = _by_student(helped.select_related("alert"))
     for alert in reversed(list(alerts)):
         name, seat = people.get(alert.student_id, (alert.student_id or "", ""))
