@@ -15,7 +15,8 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from django.db.models import Case, Exists, OuterRef, Q, When
+from django.db.models import Case, Exists, OuterRef, Q, Subquery, When
+from django.db.models.lookups import IsNull
 
 from gaia_site.database.plans import without_prepared_statements
 from usability.effect_measures import (
@@ -371,15 +372,24 @@ def _unhelped_events(now: dt.datetime) -> Any:
     of_class = Intervention.objects.filter(
         alert__classroom=OuterRef("classroom_id"), alert__student__isnull=True, **around
     )
+    # A shortcut for most of `of_pupil`. A helped episode is never measured, so every search meets it again.
+    in_class = Intervention.objects.filter(
+        classroom_id=OuterRef("classroom_id"), student_id=OuterRef("student_id"), **around
+    )
     # For a reopened alert, only its steps record the first visit.
     stepped = Q(steps__verb__in=(AlertVerb.ON_MY_WAY, AlertVerb.RESOLVE), steps__undone_at=None)
     visited = TeacherDashboardAlert.objects.filter(
         Q(helping_at__isnull=False) | stepped, event=OuterRef("pk")
     )
-    measured_before = UnhelpedMoment.objects.filter(event=OuterRef("pk"))
+    # A scalar subquery does one index lookup. With EXISTS, PostgreSQL may hash a year of moments instead.
+    measured_before = UnhelpedMoment.objects.filter(event=OuterRef("pk")).values("event")[:1]
     # CASE fixes the order, cheapest first. The last two read a year of alerts, and with statistics that predate
     # these episodes PostgreSQL would run them even for those that are already measured.
-    ruled_out = (When(Exists(rows), then=False) for rows in (measured_before, visited, of_pupil, of_class))
+    reasons = (
+        IsNull(Subquery(measured_before), rhs=False),
+        *map(Exists, (visited, in_class, of_pupil, of_class)),
+    )
+    ruled_out = (When(reason, then=False) for reason in reasons)
     return FrustrationEvent.objects.filter(
         Case(*ruled_out, default=True),
         ~Q(details__contains={"closed_by": RETRACTED}),  # the student was working

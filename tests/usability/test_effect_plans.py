@@ -63,3 +63,22 @@ def test_search_does_not_read_the_alerts_of_other_students():
 
     assert most_read(ALERTS, search) < 10
     assert len(search()) == 1
+
+
+def test_search_reads_no_alerts_for_episodes_that_were_helped_in_their_class():
+    add_episodes(50)
+    execute(
+        "UPDATE usability_intervention SET at = now() - interval '1 h', classroom_id = md5('0')::uuid,"
+        " student_id = 'p50' WHERE id = md5('50')::uuid"
+    )
+
+    assert most_read(ALERTS, search) < 10
+    assert search() == []
+
+
+def test_search_does_not_read_the_moments_of_old_episodes():
+    execute(f"DELETE FROM {EVENTS}")
+    add_episodes(500)
+    execute(f"ANALYZE {EVENTS}")
+
+    assert most_read(MOMENTS, search) < 100
