@@ -166,7 +166,10 @@ def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, no
     """
     begin, end = start_of(now - REBUILD) + WINDOW, window_before(before)[1]
     starts = [begin + place * WINDOW for place in range((end - begin) // WINDOW)]
-    existing = ClassroomMetricsSnapshot.objects.filter(classroom__in=classroom_ids, window_start__in=starts)
+    # Given the list of starts instead of a range, PostgreSQL 15 reads all snapshots of the classrooms.
+    existing = ClassroomMetricsSnapshot.objects.filter(
+        classroom__in=classroom_ids, window_start__gte=begin, window_start__lt=end
+    )
     final = existing.watched().filter(
         window_end=F("window_start") + WINDOW, updated_at__range=(F("window_end") + AGAIN_AFTER, before)
     )

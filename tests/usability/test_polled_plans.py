@@ -8,7 +8,7 @@ from django.db import connection
 from django.utils import timezone
 from usability_lessons import Lesson, opened
 
-from tests.plans import execute, most_read
+from tests.plans import execute, most_read, use_scratch_table
 from usability import services, snapshots
 from usability.ingest.rows import ids_received
 from usability.models import (
@@ -132,6 +132,23 @@ def test_snapshot_does_not_scan_a_flood_of_metrics_in_another_class(other_room, 
 
     assert read < 100
     assert other_room.snapshots.count() == 1
+
+
+def test_backfill_does_not_read_old_snapshots(room, noon):
+    table = "classroom_metrics_snapshots"
+    use_scratch_table(table)
+    execute(
+        f"INSERT INTO {table} (id, classroom_id, app_name, window_start, window_end, snapshot_data)"
+        " SELECT gen_random_uuid(), CASE WHEN mod(n, 20) = 0 THEN %s ELSE md5(mod(n, 20)::text)::uuid END,"
+        " 'fractions-lab', at, at + interval '5 min', '{}'"
+        " FROM generate_series(1, 10000) n, LATERAL (SELECT %s - n * interval '30 min' AS at) moment",
+        room.pk,
+        noon,
+    )
+    execute(f"ANALYZE {table}")
+    execute("SET LOCAL random_page_cost = 4")  # the default, which an external server may have
+
+    assert most_read(table, lambda: snapshots.take_missed([room.pk], before=noon, now=noon)) < 50
 
 
 def test_seat_poll_does_not_scan_old_snapshots(room, noon):
