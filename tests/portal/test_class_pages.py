@@ -352,6 +352,23 @@ def test_csv_export_does_not_end_a_signal_of_the_whole_class_with_the_teachers_t
     assert row["ended"] == ended
 
 
+def test_csv_export_ends_a_card_of_the_whole_class_that_detection_has_lost(as_alice, classroom):
+    services.raise_alert(
+        classroom=classroom,
+        student_id=None,
+        app_name="lab",
+        alert_type="class_stuck",
+        severity="warning",
+        details={},
+    )
+    services.expire_alerts(now=timezone.now() + dt.timedelta(hours=2))
+
+    answer = page_of(as_alice, classroom, "signals-csv")
+
+    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    assert (row["state"], bool(row["ended"])) == ("expired", True)
+
+
 def test_csv_export_ends_a_signal_that_a_person_has_resolved(as_alice, classroom, history):
     FrustrationEvent.objects.update(ended_at=None)
 

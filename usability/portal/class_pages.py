@@ -19,6 +19,7 @@ from django_htmx.http import push_url
 from gaia_site import spreadsheets
 from usability import selectors, services
 from usability.errors import Conflict, Invalid, SeatsChanged
+from usability.kinds import AlertState
 from usability.models import Intervention, TeacherDashboardAlert
 from usability.portal import trend_charts, words
 from usability.portal.decorators import teacher_page
@@ -127,7 +128,7 @@ def _end_of_signal(alert: TeacherDashboardAlert) -> dt.datetime | None:
     """Return when the alert's signal ended, which may be long after a teacher closed its card."""
     if alert.event:
         return alert.event.ended_at or alert.event.resolved_at
-    if alert.student_id is None and alert.how_it_ended is None:
+    if alert.student_id is None and alert.how_it_ended is None and alert.state != AlertState.EXPIRED:
         return None
     return parse_datetime(alert.details.get("episode_closed_at", "")) or alert.closed_at
 
