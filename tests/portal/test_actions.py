@@ -116,6 +116,16 @@ def test_second_on_my_way_names_the_first_teacher_and_offers_no_undo(as_alice, c
     assert "undo" not in toast
 
 
+def test_nobody_is_said_to_be_on_the_way_to_a_signal_that_has_ended(as_alice, classroom, alert, bob):
+    services.on_my_way(alert.pk, who=bob)
+    services.expire_alerts(now=timezone.now() + timedelta(hours=2))
+
+    answer = tap(as_alice, classroom, alert, "on-my-way", seen=alert.seq)
+
+    assert "on the way" not in answer.text
+    assert "already expired" in answer["X-Toast"]
+
+
 def test_i_helped_resolves_the_alert_and_records_the_kind_of_help(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "helped", kind="explained")
 
@@ -465,7 +475,7 @@ def test_help_card_shows_the_item_the_student_was_working_on(as_alice, classroom
         details={"reason": "Asked for help 2 times, last on item 8"},
     )
 
-    assert ">Asked for help 2 times, last on item 8. The pupil’s screen says" in live(as_alice, classroom)
+    assert ">Asked for help 2 times, last on item 8. The pupil’s app can show" in live(as_alice, classroom)
 
 
 def test_action_works_on_an_alert_from_another_class_of_the_same_teacher(as_alice, alice, classroom, alert):

@@ -31,7 +31,9 @@ from usability.models import (
 from usability.policies import LONGEST_INTERVAL_S, profile_of, quiet_until
 from usability.portal.forms import OFFERED
 from usability.selectors.settings import BudgetPreview
+from usability.selectors.students import effect_of
 from usability.services.profiles import save_version, set_state
+from usability.templatetags.gaia import beside_unhelped, verdict
 
 pytestmark = pytest.mark.django_db
 HTMX = {"HX-Request": "true"}
@@ -992,3 +994,25 @@ def test_student_fragment_url_keeps_the_until_parameter(as_alice, classroom, his
     assert again.startswith(reverse("portal:student-fragment", args=[classroom.pk, "s-0"]))
     assert "Explained it</p>" in as_alice.get(again).content.decode()
     assert "Explained it</p>" not in as_alice.get(again.partition("?")[0]).content.decode()
+
+
+@pytest.mark.parametrize(
+    ("after", "found", "compared", "words"),
+    [
+        (0.9, "better", "more_than_without_help", "fewer corrections after. A better change than in 8"),
+        (0.3, "worse", "less_than_without_help", "more corrections after. A worse change than in 8"),
+    ],
+)
+def test_comparison_with_no_help_does_not_read_as_a_number_of_corrections(after, found, compared, words):
+    stored = {
+        "measure": "uncorrected_typing",
+        "verdict": found,
+        "compared": compared,
+        "before": {"share": 0.6, "n": 20},
+        "after": {"share": after, "n": 20},
+        "unhelped": {"before": {"share": 0.6}, "after": {"share": 0.6}, "episodes": 8},
+    }
+
+    effect = effect_of(Intervention(effect=stored))
+
+    assert f"{verdict(effect)}. {beside_unhelped(effect)}".startswith(words)

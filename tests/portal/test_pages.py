@@ -711,6 +711,29 @@ def test_end_lesson_is_offered_while_a_student_works_in_another_class(as_alice, 
     assert "All signals come here" not in page
 
 
+def test_archived_class_promises_no_lesson_because_nothing_can_count_in_it(as_alice, alice, classroom):
+    services.begin_lesson(classroom.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=10))
+    Classroom.objects.update(is_archived=True)
+    at_work("s-0", Classroom.objects.create(school=classroom.school, name="8B Maths"))
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).text
+    begun = as_alice.post(reverse("portal:lesson", args=[classroom.pk]), headers={"HX-Request": "true"})
+
+    assert "Your lesson has begun" not in begun.text
+    assert (begun.status_code, "archived" in begun["X-Toast"]) == (409, True)
+    assert 'id="elsewhere" hidden>' in page
+    assert 'id="lesson" hidden>' in page
+
+
+def test_student_who_works_in_another_class_is_not_said_to_have_not_started(as_alice, classroom):
+    at_work("s-0", Classroom.objects.create(school=classroom.school, name="7B Science"))
+
+    page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).text
+
+    assert "No data from Bartek W." in page
+    assert "working on paper or in another class" in page
+
+
 def test_more_than_five_students_in_another_class_are_counted_and_not_named(as_alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="7B Science")
     for number in range(6):
@@ -755,6 +778,23 @@ def test_halted_note_is_shown_when_detection_is_disabled(as_alice, classroom, se
     settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False)
 
     assert 'id="halted" role="alert">' in as_alice.get(address).text
+
+
+@pytest.mark.parametrize(
+    ("is_served", "is_enabled"), [(True, True), (False, True), (True, False)], ids=["well", "halted", "off"]
+)
+def test_my_classes_does_not_call_a_class_live_while_detection_is_halted(
+    as_alice, classroom, settings, is_served, is_enabled
+):
+    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=is_enabled)
+    judged = timezone.now() - dt.timedelta(hours=0 if is_served else 1)
+    StreamPartition.objects.create(partition=partition_of_classroom(classroom.pk), cursor_received_at=judged)
+    at_work("s-0", classroom)
+
+    page = as_alice.get(reverse("portal:classes")).text
+
+    is_well = is_served and is_enabled
+    assert ("fresh-live" in page, "not getting through" in page) == (is_well, not is_well)
 
 
 def test_live_fragment_and_page_show_the_same_card(as_alice, classroom, alert):

@@ -106,6 +106,16 @@ def test_student_who_went_on_in_another_app_is_said_to_have_left_only_the_first(
     assert "assumed the pupil had left that app" in said
 
 
+def test_student_who_gave_up_is_not_said_to_have_got_going_again(as_alice, classroom, lesson):
+    """A streak of wrong answers is forgotten five minutes after the last one, which was at second 37."""
+    moment = lesson + dt.timedelta(minutes=5, seconds=45)
+
+    found = asked(as_alice, classroom, f"{moment:%Y-%m-%dT%H:%M:%S}").context["why"]["answers"]
+
+    assert "It was about to end" in words_of(found)
+    assert "got going again" not in words_of(found)
+
+
 def test_why_parameter_accepts_a_time_with_a_utc_offset(as_alice, classroom, lesson):
     page = asked(as_alice, classroom, f"{lesson:%Y-%m-%dT%H:%M}Z").content.decode()
 

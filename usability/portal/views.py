@@ -39,7 +39,7 @@ from usability.portal.context import THEME_COOKIE, THEMES
 from usability.portal.decorators import teacher_page
 from usability.portal.pacing import one_at_a_time
 from usability.portal.words import HELP_KINDS, isolated
-from usability.selectors.live import is_detection_halted, map_size_of
+from usability.selectors.live import halted_among, is_detection_halted, map_size_of
 from usability.selectors.shapes import LiveClass, Signal
 from usability.selectors.signals import name_of, roster_of
 from usability.selectors.visits import visits_to_note
@@ -118,7 +118,9 @@ def classes(request: HttpRequest) -> HttpResponse:
     with_zones = [(card, zones[card.id]) for card in cards]
     past = selectors.past_classrooms_of(request.user)
     context = {"cards": with_zones, "shown": shown, "past": past, "now": now, "section": "classes"}
-    return render(request, "portal/classes.html", context | {"login": _login_fingerprint(request)})
+    halted = halted_among(zones) if settings.GAIA.frustration_detection_enabled else set(zones)
+    context |= {"halted": halted, "login": _login_fingerprint(request)}
+    return render(request, "portal/classes.html", context)
 
 
 def _login_fingerprint(request: HttpRequest) -> str:

@@ -293,7 +293,7 @@ def _status_sentences(why: Why) -> tuple[str, ...]:
                 _("That happens when the app’s data is still on its way, or GAIA is catching up."),
             )
         case "closing":
-            return (_("It was about to end, at %(until)s: the pupil had got going again.") % times,)
+            return (_("It was about to end, at %(until)s: the behaviour had stopped.") % times,)
         case "cooldown":
             return (
                 _("It came soon after a signal of the same kind, so it was held back until %(until)s.")

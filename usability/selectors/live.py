@@ -84,7 +84,7 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             elsewhere=tuple(
                 pupil for key, pupil in pupils.items() if _is_elsewhere(presence.get(key), classroom, now)
             ),
-            lesson_until=classroom.lesson_until(now),
+            lesson_until=None if classroom.is_archived else classroom.lesson_until(now),
             freshness=_freshness(classroom, presence.values(), now),
             pause=_pause(classroom, active_profiles([classroom]).get(classroom.pk), now),
         )
@@ -95,7 +95,14 @@ def is_detection_halted(classroom_id: uuid.UUID) -> bool:
 
     That means that no worker is running, or that PostgreSQL is not accepting writes.
     """
-    return not ownership.is_served(partition_of_classroom(classroom_id), max_lag=HALTED_AFTER)
+    return bool(halted_among([classroom_id]))
+
+
+def halted_among(classroom_ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
+    """Return the classes for which `is_detection_halted`, in one query."""
+    partitions = {key: partition_of_classroom(key) for key in classroom_ids}
+    served = ownership.served_among(partitions.values(), max_lag=HALTED_AFTER)
+    return {key for key, partition in partitions.items() if partition not in served}
 
 
 @compiled_once
@@ -117,7 +124,7 @@ def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datet
     since = now - SILENT_AFTER
     if classroom.lesson_until(now):
         since = max(since, classroom.lesson_begun_at + dt.timedelta(milliseconds=LESSON_KNOWN_AFTER_MS))
-    if presence is None or presence.last_seen < since:
+    if classroom.is_archived or presence is None or presence.last_seen < since:
         return False
     return presence.classroom_id not in (None, classroom.pk)
 

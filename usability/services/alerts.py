@@ -504,9 +504,9 @@ def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: st
         return False
     if last.actor_id != getattr(person(who), "pk", None):
         # The same action by a co-teacher counts as a repeat, except that two teachers who helped made two
-        # visits.
-        return verb in (AlertVerb.ACKNOWLEDGE, AlertVerb.ON_MY_WAY) or (
-            verb != AlertVerb.HELPED and not alert.is_open
+        # visits, and that nobody is on the way to a closed alert.
+        return verb == AlertVerb.ACKNOWLEDGE or (
+            verb in (AlertVerb.DISMISS, AlertVerb.RESOLVE) and not alert.is_open
         )
     return True
 

@@ -40,9 +40,12 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
     """Begin a lesson, during which all activity of the class's students counts in this class.
 
     The lesson lasts for `LESSON_LENGTH`, or for a given student until another of their classes begins one.
-    Recent unanswered help requests from other classes are moved to this one.
+    Recent unanswered help requests from other classes are moved to this one. Raises `Conflict` if the
+    class is archived, because nothing counts in it then.
     """
     now = now or timezone.now()
+    if get_classroom(who, classroom_id).is_archived:
+        raise Conflict("This class is archived, so no lesson can begin in it.")
     with transaction.atomic():
         classroom = _update_times(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
         pupils = pupils_of(classroom.pk)

@@ -207,10 +207,10 @@ def beside_unhelped(effect: Effect) -> str:
     }
     templates = {
         "more_than_without_help": _(
-            "More than in %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."
+            "A better change than in %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."
         ),
         "less_than_without_help": _(
-            "Less than in %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."
+            "A worse change than in %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."
         ),
         "like_without_help": _(
             "Not clearly different from %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."

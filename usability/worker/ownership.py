@@ -112,15 +112,15 @@ def advance_watermarks(until: Mapping[int, dt.datetime]) -> None:
         )
 
 
-def is_served(partition: int, *, max_lag: dt.timedelta) -> bool:
-    """Return whether a worker owns the partition, or its watermark is no older than `max_lag`."""
+def served_among(partitions: Collection[int], *, max_lag: dt.timedelta) -> set[int]:
+    """Return the partitions that a worker owns, or whose watermark is no older than `max_lag`."""
     with connection.cursor() as cursor:
         cursor.execute(
-            f"SELECT FROM usability_streampartition WHERE partition = %s AND ({_lease_is_valid_sql()}"
+            f"SELECT partition FROM usability_streampartition WHERE partition = ANY(%s) AND ({_lease_is_valid_sql()}"  # noqa: S608 - constants alone
             " OR cursor_received_at BETWEEN clock_timestamp() - %s AND clock_timestamp() + %s)",
-            [partition, max_lag, CLOCK_AHEAD],
+            [list(partitions), max_lag, CLOCK_AHEAD],
         )
-        return cursor.rowcount > 0
+        return {partition for (partition,) in cursor.fetchall()}
 
 
 def _lease_is_valid_sql() -> str:
