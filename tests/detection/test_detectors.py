@@ -640,7 +640,7 @@ def test_rapid_guess_raises_at_three_fast_wrong_answers_of_five():
 
     signals = signals_of(RAPID_GUESS, pupil)
 
-    assert timeline(signals) == [(19.0, "3 of the last 4 answers wrong on item 4, each within 5 s")]
+    assert timeline(signals) == [(19.0, "3 of the last 4 answers wrong and fast on item 4, each within 5 s")]
 
 
 @pytest.mark.parametrize(

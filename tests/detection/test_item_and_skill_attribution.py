@@ -56,7 +56,7 @@ def test_guessing_across_items_names_their_skill_but_no_item():
 
     (signal,) = signals_of(BY_NAME["rapid_guess"], pupil)
 
-    assert signal.reason.text == "3 of the last 4 answers wrong, each within 5 s"
+    assert signal.reason.text == "3 of the last 4 answers wrong and fast, each within 5 s"
     assert (signal.item, signal.skill) == ("", "fractions")
 
 

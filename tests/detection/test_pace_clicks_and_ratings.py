@@ -270,7 +270,7 @@ def test_shift_raises_on_many_mildly_slow_answers_that_pace_drop_misses():
 
     assert signals_of(PACE_DROP, paced(seconds)) == []
     signals = signals_of(SHIFT, paced(seconds))
-    assert signals[0].reason.text.startswith("Answers have been slower than usual for ")
+    assert " answers were slower than usual on average, " in signals[0].reason.text
     assert 8 <= signals[0].evidence.numbers["cusum"] <= 16
     assert signals[0].since_ms == START_MS + 100_000 + 20 * 200_000 - 42_000
 

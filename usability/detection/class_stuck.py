@@ -123,7 +123,7 @@ def _reason(topic: Topic, count: int, active_pupils: int) -> Reason:
     where = f"on {named_item(topic.name)}" if topic.kind == "item" else f"at {named_skill(topic.name)}"
     return say(
         f"class_stuck_{topic.kind}",
-        "{count} of {active} pupils have a struggle signal {where}",
+        "{count} of {active} pupils " + ("has" if count == 1 else "have") + " a struggle signal {where}",
         where=where,
         count=count,
         active=active_pupils,

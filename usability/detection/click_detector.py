@@ -127,13 +127,14 @@ class ClickDetector(Detector[ClickState, ClickParams]):
     def _repeated(
         self, state: ClickState, observation: Observation, total: int, params: ClickParams
     ) -> Signal:
+        at_least = "at least " if len(state.counts) >= KEPT else ""  # older reports may have been dropped
         signal = self.raised(
             at_ms=observation.at_ms,
             since_ms=state.since_ms,
             strength=Strength.WEAK,
             reason=say(
                 f"{self.name}_repeated",
-                "{what}{on_item}, {times} times within {window_s} s",
+                "{what}{on_item}, " + at_least + "{times} times within {window_s} s",
                 what=self.what,
                 on_item=on_item(state.item),
                 times=total,

@@ -1,6 +1,7 @@
 """Fragments of the sentences that teachers read. They describe behaviour and numbers, never feelings."""
 
 import re
+from math import ceil
 
 from usability.detection.signals import Reason
 
@@ -44,6 +45,12 @@ def duration(ms: int) -> str:
     """Return "40 s" below two minutes, and whole minutes such as "4 min" from then on."""
     seconds = ms // 1000
     return f"{seconds} s" if seconds < 120 else f"{seconds // 60} min"
+
+
+def duration_at_most(ms: int) -> str:
+    """Return a `duration` that is rounded up, for a sentence that states an upper bound."""
+    unit_ms = 1000 if ms < 120_000 else 60_000
+    return duration(ceil(ms / unit_ms) * unit_ms)
 
 
 def hints_opened(count: int) -> str:

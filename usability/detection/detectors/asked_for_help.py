@@ -88,12 +88,13 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
     def _asked(
         self, state: AskedForHelpState, observation: Observation, params: AskedForHelpParams
     ) -> tuple[AskedForHelpState, tuple[Signal, ...]]:
+        is_latest = observation.at_ms >= state.last_ms
         after = AskedForHelpState(
             since_ms=min(state.since_ms or observation.at_ms, observation.at_ms),
             last_ms=max(state.last_ms, observation.at_ms),
             requests=state.requests + 1,
             ids=with_evidence_id(state.ids, observation.id),
-            item=observation.item,
+            item=observation.item if is_latest else state.item,
             progress_after_ms=max(
                 state.progress_after_ms, observation.at_ms + (TRANSIT_MS if observation.sdk else 0)
             ),
@@ -117,8 +118,8 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
                 thresholds={"requests": 1},
                 observations=after.ids,
             ),
-            item=observation.item,
-            skill=observation.skill,
+            item=after.item,
+            skill=observation.skill if observation.item == after.item else "",
         )
         return after, (signal,)
 

@@ -98,13 +98,16 @@ class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
 
     def _signal(self, state: ErrorStreakState, params: ErrorStreakParams) -> Signal:
         noun = "wrong answers" if state.answers == state.count else "errors"
+        template = "{count} {noun} in a row{on_item}{hints_opened}"
+        if state.count == 1:
+            noun, template = noun.removesuffix("s"), "{count} {noun}{on_item}{hints_opened}"
         return self.raised(
             at_ms=state.last_ms,
             since_ms=state.since_ms,
             strength=Strength.STRONG if state.count >= params.strong else Strength.WARN,
             reason=say(
                 "error_streak",
-                "{count} {noun} in a row{on_item}{hints_opened}",
+                template,
                 count=state.count,
                 noun=noun,
                 on_item=on_item(state.item),

@@ -37,7 +37,7 @@ from usability.detection.detector import (
 from usability.detection.kinds import ANSWER, BLUR, COMPLETION, MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
-from usability.detection.words import duration, on_item, say
+from usability.detection.words import duration, duration_at_most, on_item, say
 
 KEPT_PAUSES = 8
 STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
@@ -216,6 +216,10 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         template = "Paused for {duration}{on_item}, then went on"
         if count > 1:
             template = "{count} long pauses{on_item} within {window}, the longest {duration}"
+        if count == KEPT_PAUSES:
+            template = "At least " + template
+        # A pause counts if it ended within the window, so it may have begun long before.
+        span_ms = state.pauses[-1].ended_ms - min(pause.started_ms for pause in state.pauses)
         return self.raised(
             at_ms=state.pauses[-1].ended_ms,
             since_ms=state.since_ms,
@@ -225,7 +229,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
                 template,
                 count=count,
                 duration=duration(longest_ms),
-                window=duration(params.window_s * 1000),
+                window=duration_at_most(max(span_ms, params.window_s * 1000)),
                 on_item=on_item(item),
                 item=item,
             ),

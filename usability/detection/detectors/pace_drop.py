@@ -132,13 +132,16 @@ class PaceDrop(Detector[PaceDropState, PaceDropParams]):
         params: PaceDropParams,
     ) -> Signal:
         usual_s = exp(usual)
+        template = "The last {slow} answers took much longer than usual: {took}{on_item}, usual {usual}"
+        if state.slow == 1:
+            template = "The last answer took much longer than usual: {took}{on_item}, usual {usual}"
         return self.raised(
             at_ms=state.last_ms,
             since_ms=state.since_ms,
             strength=Strength.WARN if state.slow > params.times else Strength.WEAK,
             reason=say(
                 "pace_drop",
-                "The last {slow} answers took much longer than usual: {took}{on_item}, usual {usual}",
+                template,
                 slow=state.slow,
                 on_item=on_item(answer.item),
                 took=duration(took_ms),

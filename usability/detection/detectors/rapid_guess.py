@@ -111,7 +111,7 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
             strength=Strength.STRONG if count > params.wrong else Strength.WARN,
             reason=say(
                 "rapid_guess",
-                "{wrong} of the last {clip} answers wrong{on_item}, each within {fast_s:g} s",
+                "{wrong} of the last {clip} answers wrong and fast{on_item}, each within {fast_s:g} s",
                 wrong=count,
                 clip=len(state.clip),
                 fast_s=params.fast_s,

@@ -127,7 +127,7 @@ class Shift(Detector[ShiftState, ShiftParams]):
             strength=Strength.WEAK,
             reason=say(
                 "shift",
-                "Answers have been slower than usual for {answers} answers, the last {took}, usual {usual}",
+                "The last {answers} answers were slower than usual on average, the latest {took}, usual {usual}",
                 answers=state.answers,
                 took=duration(took_ms),
                 usual=duration(usual_ms),
