@@ -133,3 +133,12 @@ def test_app_form_shows_metric_types_even_if_the_stored_value_is_malformed(opera
         page(operator, "usability_app_change", app.pk).context["adminform"].form["metric_types"].value()
         == shown
     )
+
+
+def test_health_page_does_not_send_an_xapi_app_to_the_metrics_endpoint(operator, counts):
+    hour = AppHealthCount.objects.first().hour
+    AppHealthCount.objects.create(
+        app_name="piano", hour=hour, measure="rejected", label="unknown_verb", count=1
+    )
+
+    assert "To debug a body sent to" in page(operator, "usability_app_health", "piano").text

@@ -21,7 +21,7 @@ from tests.losing import lost_at
 from tests.portal.answers import store_answers
 from usability import services
 from usability.backtest import queue
-from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount
+from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount, StreamPartition
 from usability.policies import effective_profile
 from usability.services.profiles import save_version
 
@@ -469,7 +469,10 @@ def test_shadow_version_shows_its_changes_and_counts_and_can_be_activated(operat
     )
 
     assert "error_streak.warn is 4 (default 3)" in page
-    assert "would have raised 7 (2 interrupting); the active profile raised 9 (3 interrupting)" in page
+    assert (
+        "would have raised 7 (2 interrupting); the current parameters would have raised 9 (3 interrupting)"
+        in page
+    )
     row.refresh_from_db()
     assert (row.state, row.state_by.username) == ("active", "operator")
     history = operator.get(reverse("admin:usability_detectorprofile_history", args=[row.pk]))
@@ -883,3 +886,65 @@ def test_backtest_and_event_pages_render_with_the_teacher_dashboard_off(
 
         assert "s-0" in page
         assert "#why" not in page
+
+
+def profile_page(operator, row):
+    return operator.get(reverse("admin:usability_detectorprofile_change", args=[row.pk])).text
+
+
+@pytest.mark.parametrize(
+    ("is_served", "is_enabled", "said"),
+    [(True, True, None), (False, True, "No detection worker is running"), (True, False, "Detection is off")],
+    ids=["well", "halted", "off"],
+)
+def test_backtest_and_shadow_counts_are_promised_only_while_a_worker_would_run_them(
+    operator, alice, classroom, settings, is_served, is_enabled, said
+):
+    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=is_enabled)
+    judged = timezone.now() - dt.timedelta(hours=0 if is_served else 1)
+    StreamPartition.objects.create(partition=0, cursor_received_at=judged)
+    row = save_version(who=alice, classroom=classroom, state="shadow", changes={})
+
+    queued = operator.post(reverse(ADD), asked(classroom, timezone.now()), follow=True).text
+    in_shadow = profile_page(operator, row)
+
+    assert ("starts within seconds" in queued) == ("Counts are added" in in_shadow) == (said is None)
+    assert said is None or (said in queued and said in in_shadow)
+
+
+@pytest.mark.parametrize("is_archived", [True, False], ids=["archived", "own profile"])
+def test_shadow_version_that_applies_in_no_class_promises_no_counts(operator, alice, classroom, is_archived):
+    classroom.is_archived = is_archived
+    classroom.save()
+    save_version(who=alice, classroom=classroom, changes={})
+    row = save_version(who=alice, classroom=classroom if is_archived else None, state="shadow", changes={})
+
+    assert "applies in no class" in profile_page(operator, row)
+
+
+def test_profile_page_shows_only_a_budget_and_quiet_hours_that_take_effect(operator, alice, classroom):
+    quiet = {"quiet_hours": [{"days": [1], "from": "12:00", "until": "13:00"}], "alert_burst": 7}
+    of_app = save_version(who=alice, classroom=classroom, app_name="maths", changes=quiet)
+    silent = save_version(who=alice, classroom=classroom, changes={"alerts_per_10_min": 0, "alert_burst": 7})
+
+    page = profile_page(operator, of_app)
+
+    assert "7 at once" not in page
+    assert page.count("as set for the class") == 2
+    assert "0 in 10 min, 0 at once" in profile_page(operator, silent)
+
+
+@pytest.mark.parametrize("has_own", [True, False])
+def test_saving_for_every_class_names_the_tested_classes_that_it_does_not_reach(
+    operator, alice, classroom, wrong_answers, has_own
+):
+    if has_own:  # as soon as a teacher sets a budget
+        save_version(who=alice, classroom=classroom, changes={"alert_burst": 2})
+    operator.post(reverse(ADD), asked(classroom, wrong_answers))
+    queue.run_next(processes=1)
+    address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
+
+    page = operator.post(address, {"classroom": "", "state": "active"}, follow=True).text
+
+    assert (effective_profile(classroom, "").parameters == {}) == has_own
+    assert (f"own profile: {classroom.name}" in page) == has_own

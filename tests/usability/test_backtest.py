@@ -886,6 +886,16 @@ def test_abandoned_backtest_is_marked_failed_and_the_next_one_runs(room, lesson,
     assert waiting.state == RunState.DONE
 
 
+def test_abandoned_backtest_does_not_hold_up_the_queue_without_a_worker(room, lesson, operator, monkeypatch):
+    monkeypatch.setattr(os, "nice", lambda _increment: None)
+    gone, _ = (queue.ask(spec_for(room, lesson), who=operator) for _ in range(2))
+    BackTest.objects.filter(pk=gone.pk).update(state="running", updated_at=timezone.now() - 2 * MINUTE)
+
+    command("--work")
+
+    assert [row.state for row in BackTest.objects.order_by("created_at")] == [RunState.FAILED, RunState.DONE]
+
+
 def test_backtest_that_is_still_counting_its_metrics_is_not_abandoned(
     room, other_room, lesson, operator, monkeypatch
 ):

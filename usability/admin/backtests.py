@@ -26,12 +26,13 @@ from django_htmx.http import HttpResponseClientRedirect
 
 from gaia_site.admin_site.window import Window, distinct_values
 from gaia_site.keys import principal_in_admin
+from usability.admin.background import why_nothing_runs
 from usability.admin.class_choices import CLASSES, ClassChoices, label_of
 from usability.admin.profiles import warn_of_lost_changes
 from usability.backtest import queue
 from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError
-from usability.kinds import ProfileState
+from usability.kinds import ProfileState, RunState
 from usability.models import App, BackTest, ClassroomMetricsSnapshot, DetectorProfile
 from usability.policies import PRESETS
 from usability.portal import why, words
@@ -277,6 +278,8 @@ class BackTestAdmin(Window):
             messages.error(request, refusal.detail)
             return back
         messages.success(request, f"Saved: {version}, {version.get_state_display()}.")
+        if not classroom_id:
+            _warn_of_classes_not_reached(request, spec)
         if base and version.is_active and version != newer:
             warn_of_lost_changes(request, retired=newer, written=base)
         if not self.admin_site.get_model_admin(DetectorProfile).has_view_permission(request):
@@ -314,6 +317,18 @@ class BackTestAdmin(Window):
         return f"{found['new']} new, {found['lost']} lost, {found['moved']} moved"
 
 
+def _warn_of_classes_not_reached(request: HttpRequest, spec: BackTestSpec) -> None:
+    """Name the tested classes in which a version for every class has no effect, although the result counts them."""
+    own = DetectorProfile.objects.filter(
+        state=ProfileState.ACTIVE, app_name=spec.app_name, classroom__in=spec.classroom_ids
+    )
+    if names := ", ".join(map(label_of, CLASSES.filter(pk__in=own.values("classroom")))):
+        messages.warning(
+            request,
+            f"It does not apply in these classes, which have their own profile: {names}. Save it for each one.",
+        )
+
+
 def _base_version(spec: BackTestSpec, classroom_id: str) -> DetectorProfile | None:
     """Return the stored version that `spec` is based on, if it is for the same app and this class ("" for all)."""
     if not spec.has_stored_profile:
@@ -336,7 +351,7 @@ def _result_context(row: BackTest) -> dict[str, Any]:
     context: dict[str, Any] = {
         "row": row,
         "is_unfinished": row.state in queue.UNFINISHED,
-        "is_detecting": settings.GAIA.frustration_detection_enabled,
+        "why_nothing_runs": why_nothing_runs() if row.state == RunState.QUEUED else "",
         "since": parse_datetime(spec["since"]),
         "until": parse_datetime(spec["until"]),
         "classrooms": names.items(),

@@ -28,8 +28,10 @@ from gaia_site.api.bodies import decode_json
 from gaia_site.keys import principal_in_admin
 from gaia_site.problems import Problem
 from usability.admin.app_filter import AppFilter
+from usability.admin.background import why_nothing_runs
 from usability.admin.class_choices import CLASSES, ClassChoice
 from usability.admin.quiet_hours import DAYS, QuietHoursField
+from usability.backtest.shadow import classrooms_of
 from usability.backtest.spec import Parameter, parameters
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
@@ -41,6 +43,8 @@ from usability.selectors.signals import name_of
 from usability.services.profiles import made_active_since, save_version, set_state
 
 SHADOW_DAYS = 14
+# The budget and quiet hours stored in an app's profile have no effect.
+OF_THE_CLASS = "as set for the class"
 
 
 class PrettyJSON(json.JSONEncoder):
@@ -325,11 +329,14 @@ class DetectorProfileAdmin(Window):
 
     @admin.display(description="alert budget")
     def budget(self, row: DetectorProfile) -> str:
-        return f"{row.alerts_per_10_min:g} in 10 min, {row.alert_burst} at once"
+        if row.app_name:
+            return OF_THE_CLASS
+        burst = row.alert_burst if row.alerts_per_10_min > 0 else 0  # as in `profile_of`
+        return f"{row.alerts_per_10_min:g} in 10 min, {burst} at once"
 
     @admin.display(description="quiet hours")
     def quiet(self, row: DetectorProfile) -> str:
-        return quiet_in_words(row.quiet_hours) or "none"
+        return OF_THE_CLASS if row.app_name else quiet_in_words(row.quiet_hours) or "none"
 
     @admin.display(description="differences")
     def differences(self, row: DetectorProfile) -> SafeString | str:
@@ -352,13 +359,12 @@ class DetectorProfileAdmin(Window):
     @admin.display(description="daily counts")
     def shadow(self, row: DetectorProfile) -> SafeString | str:
         days = _shadow_days(row)
-        if not days and row.state != ProfileState.SHADOW:
-            return "None. This version is not in shadow."
         if not days:
-            return "None yet. Counts are added at the end of each 15-minute period."
+            return _why_no_counts(row)
         lines = format_html_join(
             "",
-            "<li>{}: would have raised {} ({} interrupting); the active profile raised {} ({} interrupting)</li>",
+            "<li>{}: would have raised {} ({} interrupting);"
+            " the current parameters would have raised {} ({} interrupting)</li>",
             (
                 (day["day"], day["raised"], day["interrupting"], day["present"], day["present_interrupting"])
                 for day in days
@@ -371,6 +377,16 @@ def _copied_version(request: HttpRequest) -> DetectorProfile | None:
     """Return the version named by the `from` query parameter, which the form keeps when it is submitted."""
     key = request.GET.get("from", "")
     return DetectorProfile.objects.filter(pk=key).first() if re.fullmatch(UUIDConverter.regex, key) else None
+
+
+def _why_no_counts(row: DetectorProfile) -> str:
+    if row.state != ProfileState.SHADOW:
+        return "None. This version is not in shadow."
+    if not classrooms_of(row):
+        return "None. This version applies in no class: each is archived or has its own profile."
+    if why := why_nothing_runs():
+        return f"None. {why}, so nothing is counted."
+    return "None yet. Counts are added at the end of each 15-minute period."
 
 
 def _shadow_days(row: DetectorProfile) -> list[dict[str, Any]]:

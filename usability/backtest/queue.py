@@ -60,6 +60,7 @@ def is_waiting(now: dt.datetime) -> bool:
 
 def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
     """Run the oldest queued back-test, and return whether there was one. A failure is recorded in its row."""
+    _fail_silent(timezone.now())  # with detection off, no worker does this
     row = _claim_next()
     if row is None:
         return False

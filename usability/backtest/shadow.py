@@ -74,7 +74,7 @@ def _due(now: dt.datetime) -> Iterator[tuple[DetectorProfile, Classroom, dt.date
         start = max(_floor(profile.state_at), until - BACK)
         recent = ShadowCount.objects.filter(profile=profile, window_end__gt=start)
         counted = dict(recent.values_list("classroom").annotate(last=Max("window_end")))
-        for classroom in _classrooms(profile):
+        for classroom in classrooms_of(profile):
             since = counted.get(classroom.pk, start)
             if since < until:
                 yield profile, classroom, since, until
@@ -85,7 +85,7 @@ def _floor(moment: dt.datetime) -> dt.datetime:
     return dt.datetime.fromtimestamp(int(moment.timestamp()) // length_s * length_s, tz=dt.UTC)
 
 
-def _classrooms(profile: DetectorProfile) -> list[Classroom]:
+def classrooms_of(profile: DetectorProfile) -> list[Classroom]:
     """Return the classrooms where the profile would apply: its own, or else all without a profile of their own."""
     open_rooms = Classroom.objects.filter(is_archived=False).select_related("school").order_by("pk")
     if profile.classroom_id is not None:
