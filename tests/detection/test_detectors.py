@@ -697,6 +697,14 @@ def test_hint_rush_is_silent_on_hints_that_are_read():
     assert signals_of(HINT_RUSH, told_by_app) == []
 
 
+def test_hint_rush_does_not_count_a_first_hint_that_the_app_reports_as_read():
+    pupil = Pupil().does(50, "hint", duration_ms=40_000)
+    for at_s in (51, 52, 53):
+        pupil.does(at_s, "hint", duration_ms=1000)
+
+    assert timeline(signals_of(HINT_RUSH, pupil)) == [(53.0, "3 hints opened, each within 3 s")]
+
+
 def test_hint_rush_clears_on_an_answer_or_after_a_minute():
     rush = [(10, 1), (11, 2), (12, 3)]
     by_answer, by_time, without = Pupil(), Pupil(), Pupil().does(10, "hint").does(11, "answer", 0)

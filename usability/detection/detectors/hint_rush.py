@@ -42,7 +42,7 @@ class HintRushState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class HintRush(Detector[HintRushState, HintRushParams]):
     name = "hint_rush"
-    version = 3
+    version = 4
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.HINT, MetricType.ANSWER, MetricType.COMPLETION})
     State = HintRushState
@@ -56,7 +56,10 @@ class HintRush(Detector[HintRushState, HintRushParams]):
             return (state, NOTHING) if is_earlier else self._ended(state, observation.at_ms)
         gap_ms = observation.at_ms - state.last_ms
         took_ms = gap_ms if observation.duration_ms is None else observation.duration_ms
-        is_next = state.count > 0 and took_ms < params.fast_s * 1000 and gap_ms < params.forget_s * 1000
+        is_fast = took_ms < params.fast_s * 1000
+        if observation.duration_ms is not None and not is_fast:  # It was read, so it does not begin a rush.
+            return msgspec.structs.replace(state, count=0, last_ms=observation.at_ms), NOTHING
+        is_next = state.count > 0 and is_fast and gap_ms < params.forget_s * 1000
         after = HintRushState(
             count=state.count + 1 if is_next else 1,
             since_ms=state.since_ms if is_next else observation.at_ms,
