@@ -73,6 +73,7 @@ def test_deleting_events_does_not_scan_alerts_that_were_few_at_first():
     assert most_read(alerts, forget) < 10 * BATCH
 
 
+@pytest.mark.usefixtures("no_time_believed")
 def test_batch_ids_are_not_scanned_when_the_statistics_know_only_deleted_ones():
     table = "usability_ingestbatch"
     insert = (
