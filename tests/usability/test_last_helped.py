@@ -9,6 +9,7 @@ from tests.plans import execute, most_read
 from usability import selectors, services
 from usability.models import Intervention
 from usability.selectors import live
+from usability.worker.duties import upkeep
 
 MINUTE = dt.timedelta(minutes=1)
 
@@ -44,6 +45,18 @@ def test_help_from_before_the_upgrade_counts(raised, alice, now, last_helped):
 
     execute(import_module("usability.migrations.0035_interventions_by_class").FILL)
 
+    assert last_helped() == {"p0": now}
+
+
+def test_help_that_the_old_version_recorded_after_the_migration_counts(room, raised, alice, now, last_helped):
+    services.helped(raised("p0").pk, who=alice, category="talked", now=now)
+    Intervention.objects.update(classroom_id=None, student_id=None)
+    period = {"who": alice, "since": now - 60 * MINUTE, "until": now + MINUTE}
+
+    upkeep(now)
+
+    assert selectors.trends(room.pk, **period).help_times == 1
+    assert [len(helped) for *_, helped in selectors.exported_signals(room.pk, **period)] == [1]
     assert last_helped() == {"p0": now}
 
 

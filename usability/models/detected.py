@@ -331,7 +331,8 @@ class Intervention(Stamped):
 
     alert = models.ForeignKey(TeacherDashboardAlert, on_delete=models.CASCADE, related_name="interventions")
     # Copies of the alert's, which never change. They spare a class's pages a join with a year of alerts. An older
-    # version that runs during an upgrade leaves them empty, so access checks and erasure go through the alert.
+    # version that runs during an upgrade leaves them empty until the next upkeep, so access checks and erasure go
+    # through the alert.
     classroom_id = models.UUIDField(null=True, editable=False)
     student_id = models.CharField(max_length=50, null=True, editable=False)  # noqa: DJ001  as in the alert
     teacher = models.ForeignKey(

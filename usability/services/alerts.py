@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
-from django.db.models import F, Q
+from django.db.models import F, OuterRef, Q
 from django.db.models.functions import Greatest
 from django.utils import timezone
 
@@ -473,6 +473,14 @@ def _add_intervention(
         kind=kind,
         note=note,
         at=at,
+    )
+
+
+def complete_interventions() -> int:
+    """Copy the class and student to interventions that an older version stored without them. Return how many."""
+    alert = TeacherDashboardAlert.objects.filter(pk=OuterRef("alert"))
+    return Intervention.objects.filter(classroom_id=None).update(
+        classroom_id=alert.values("classroom"), student_id=alert.values("student")
     )
 
 

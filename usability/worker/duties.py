@@ -41,7 +41,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.policies import REBUILD
-from usability.services.alerts import expire_alerts
+from usability.services.alerts import complete_interventions, expire_alerts
 from usability.services.hands import pass_on_hands
 from usability.services.pupil_data import erase_gone
 from usability.storage import hours, partitions
@@ -308,7 +308,8 @@ def _check_refresh() -> int:
 def upkeep(now: dt.datetime) -> int:
     """Create upcoming partitions, and delete expired metrics, departed students and old back-tests.
 
-    Returns the number of changes. Nothing is deleted while the clock is not trusted.
+    Also completes the interventions that were stored during an upgrade. Returns the number of changes. Nothing is
+    deleted while the clock is not trusted.
     """
     today = now.astimezone(dt.UTC).date()
     if not is_clock_trusted(now):
@@ -316,6 +317,7 @@ def upkeep(now: dt.datetime) -> int:
     steps = (
         lambda: erase_gone(since=now - CONCLUSIONS_KEPT),
         lambda: queue.forget_old(now),
+        complete_interventions,
         # These come last, because a long query or maintenance of the metrics can lock them out.
         lambda: len(partitions.ensure_partitions(today)),
         lambda: len(partitions.drop_expired(today)),
