@@ -63,6 +63,10 @@ class NotAvailable(CoordinationError):
         self.detail = detail
 
 
+class ResultKept(NotAvailable):
+    """A completion was not applied, but its result is stored, and the first result for a claim is final."""
+
+
 class OutcomeUnknown(CoordinationError):
     """The command may have been applied, or may still be. Retry with the same request id."""
 

@@ -3,7 +3,15 @@
 from collections.abc import Mapping
 from typing import Any
 
-from coordination.errors import InvalidError, NotAvailable, NotFound, OutcomeUnknown, RejectedError, Stored
+from coordination.errors import (
+    InvalidError,
+    NotAvailable,
+    NotFound,
+    OutcomeUnknown,
+    RejectedError,
+    ResultKept,
+    Stored,
+)
 from coordination.machine.kinds import RejectionCode
 from gaia_site.problems import KINDS, FieldError, Problem, invalid
 
@@ -29,6 +37,12 @@ def problem_of(error: Exception) -> Exception:
             return invalid(("body", *error.field.split(".")), _sentence(error.detail))
         case NotFound():
             return Problem("not-found", f"There is no {error.kind} {error.name[:300]}.")
+        case ResultKept():
+            return Problem(
+                "no-leader",
+                f"The completion was not applied: {error.detail}. Send it again. "
+                "Only the first result sent with a claim token counts, even from this request.",
+            )
         case NotAvailable():
             return Problem("no-leader", f"Nothing was changed: {error.detail}.")
         case Stored():

@@ -4,7 +4,8 @@ The log carries no results. A completion stores its result in PostgreSQL before 
 """
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
@@ -12,7 +13,7 @@ from django.db import Error as DatabaseError
 from django.db import connection
 
 from coordination.access import Caller
-from coordination.errors import CoordinationError, InvalidError, NotAvailable, RejectedError
+from coordination.errors import CoordinationError, InvalidError, NotAvailable, RejectedError, ResultKept
 from coordination.machine import commands
 from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import CompletedAnswer, Rejected
@@ -54,14 +55,16 @@ def complete(task_id: uuid.UUID, claim_token: int, result: Any = None, *, by: Ca
     """
     completion = Completion(task_id, claim_token, result)
     _store_results([completion], by.owner)
-    answers = read_each(submit([_complete_command(completion, by)], by), change_of)
+    with _after_storing([completion]):
+        answers = read_each(submit([_complete_command(completion, by)], by), change_of)
     return _only(_with_forgotten([completion], answers))
 
 
 def complete_many(completions: Sequence[Completion], *, by: Caller) -> list[TaskChange | CoordinationError]:
     """Complete a batch. Return the change or the rejection for each completion, in order."""
     _store_results(completions, by.owner)
-    outcomes = submit(_complete_commands(completions, by.actor), by)
+    with _after_storing(completions):
+        outcomes = submit(_complete_commands(completions, by.actor), by)
     return _with_forgotten(completions, _completed(completions, outcomes))
 
 
@@ -71,7 +74,8 @@ async def complete_async(
     """Run `complete` on an event loop."""
     completion = Completion(task_id, claim_token, result)
     await _store_results_async([completion], by.owner)
-    answers = read_each(await submit_async([_complete_command(completion, by)], by), change_of)
+    with _after_storing([completion]):
+        answers = read_each(await submit_async([_complete_command(completion, by)], by), change_of)
     return _only(await _with_forgotten_async([completion], answers))
 
 
@@ -80,8 +84,20 @@ async def complete_many_async(
 ) -> list[TaskChange | CoordinationError]:
     """Run `complete_many` on an event loop."""
     await _store_results_async(completions, by.owner)
-    outcomes = await submit_async(_complete_commands(completions, by.actor), by)
+    with _after_storing(completions):
+        outcomes = await submit_async(_complete_commands(completions, by.actor), by)
     return await _with_forgotten_async(completions, _completed(completions, outcomes))
+
+
+@contextmanager
+def _after_storing(completions: Sequence[Completion]) -> Generator[None]:
+    """Turn NotAvailable into ResultKept if any of `completions` has a result."""
+    try:
+        yield
+    except NotAvailable as failure:
+        if all(completion.result is None for completion in completions):
+            raise
+        raise ResultKept(failure.detail) from failure
 
 
 def _with_forgotten(completions: Sequence[Completion], answers: Sequence[_Answer]) -> list[_Answer]:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.db import OperationalError, transaction
 from django.utils import timezone
@@ -389,6 +390,28 @@ def test_result_sent_with_a_stale_token_is_discarded():
 
     assert task_row(late.id, done.revision).result == "right"
     assert not TaskResult.objects.filter(task_id=late.id).exists()
+
+
+@pytest.mark.parametrize("first", ["draft", None])
+@pytest.mark.parametrize("service", ["complete", "complete_many", "complete_async", "complete_many_async"])
+def test_completion_without_a_leader_says_whether_its_result_was_kept(monkeypatch, service, first):
+    task = claimed(registered())
+    one = (task.id, task.claim_token, first)
+    arguments = ([Completion(*one)],) if "many" in service else one
+    complete = getattr(services, service)
+
+    with monkeypatch.context() as patch:
+        for name in ("submit", "submit_async"):
+            patch.setattr(
+                f"coordination.services.results.{name}", Mock(side_effect=NotAvailable("no leader"))
+            )
+        with pytest.raises(NotAvailable) as refused:
+            (async_to_sync(complete) if "async" in service else complete)(*arguments, by=CALLER)
+    done = services.complete(task.id, task.claim_token, "final", by=CALLER)
+
+    problem = problem_of(refused.value)
+    assert task_row(task.id, done.revision).result == (first or "final")
+    assert (problem.slug, "Nothing was changed" in problem.detail) == ("no-leader", first is None)
 
 
 def test_repeated_completion_leaves_no_orphaned_result_row():
