@@ -122,9 +122,12 @@ async def test_request_times_out_while_its_batch_waits_for_the_commit(
     await send_batch(ingest, metric())
     monkeypatch.setattr("usability.ingest.endpoint.TAKE_TIMEOUT_S", 0.2)
 
-    with locked_table(), pytest.raises(Problem, match="could not be stored in time"):
+    with locked_table(), pytest.raises(Problem) as refused:
         await asyncio.wait_for(send_batch(ingest, metric()), buffer.COMMIT_TIMEOUT_S / 2)
     await ingest.close()
+
+    assert await UsabilityMetric.objects.acount() == 2
+    assert "may or may not have been stored" in refused.value.detail
 
 
 async def test_writer_that_gathered_in_vain_counts_no_commit(

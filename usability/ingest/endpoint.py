@@ -441,9 +441,12 @@ def _first_response(call: IdempotentCall, now: Outcome) -> HotResponse | None:
 
 
 def _timeout_problem() -> Problem:
-    return Problem(
-        "overloaded", "The metrics could not be stored in time. Send the batch again.", retry_after_s=2
+    """Return the problem for a batch that was not confirmed in time. Its commit may still succeed."""
+    detail = (
+        "The metrics may or may not have been stored. Send the batch again with the same batch_id or "
+        "Idempotency-Key. Without either, it may be stored twice."
     )
+    return Problem("overloaded", detail, retry_after_s=2)
 
 
 def _mismatch_problem() -> Problem:
