@@ -54,7 +54,7 @@ Idempotency-Key is forwarded, so a claim that is retried after a lost response d
 INSTRUCTIONS = """\
 GAIA coordinates work among agents, with a shared task queue (add, claim and complete tasks) and locks on files.
 To work on tasks, call register_session once with a unique name. Then repeat: call claim_tasks, do the task, and call complete_task (or fail_task).
-During a long task, call report_progress every few minutes. Otherwise your claim expires and the task goes to another agent.
+During a long task, call report_progress every few minutes, and well within the task's claim_expires_in_s. Otherwise your claim expires and the task goes to another agent.
 Keep the lease_token and each claim_token: later calls need them to prove that the session or task is still yours.
 Before you change something that other agents may also change, such as a file, call acquire_lock. Call release_lock when you are done.
 """
@@ -74,6 +74,12 @@ FAILED_SESSION_ADVICE = (
 The model must ask its user before it registers again, because failing the session is what keeps a broken
 agent from draining the queue.
 """
+NEW_LEASE_ADVICE = (
+    "Your earlier session had ended, so this is a new one, with a new lease_token. You no longer hold the tasks and "
+    "locks of the earlier one. Stop working on those tasks, and call acquire_lock again for any lock that you need."
+)
+"""Advice for an extension that came too late. It succeeds, whereas other calls with the old token fail."""
+
 MISSING_DATA_ADVICE = "If a task's task_data is null, the server could not read it just now. Do not start that task until get_task returns its data."
 
 SessionName = Annotated[
@@ -228,7 +234,9 @@ async def register_session(
         "tier": "worker",
         "capabilities": capabilities,
     }
-    return await _call("POST", "sessions", body | {"lease_ttl_s": LEASE_TTL_S, "lease_token": lease_token})
+    granted = await _call("POST", "sessions", body | {"lease_ttl_s": LEASE_TTL_S, "lease_token": lease_token})
+    is_too_late = lease_token not in (None, granted["lease_token"])
+    return granted | ({"advice": NEW_LEASE_ADVICE} if is_too_late else {})
 
 
 async def claim_tasks(
@@ -288,6 +296,8 @@ async def report_progress(
 ) -> Answer:
     """Report progress on a task, which renews your claim and your session. Call this every few minutes.
 
+    A claim can be shorter than that, so always call well within the task's claim_expires_in_s.
+
     Follow any `directives` in the result: pause (finish your tasks; claim_tasks gives you no more until you
     are resumed), drain (finish your tasks and claim no more) or cancel_task (stop working on that task).
     """
@@ -319,7 +329,10 @@ async def fail_task(
     error_message: str,
     retryable: Annotated[bool, Field(description="Whether another attempt could succeed.")] = True,  # noqa: FBT002
 ) -> Answer:
-    """Report a task that you claimed as failed. It is retried if it is retryable and has retries left."""
+    """Report a task that you claimed as failed. It is retried if it is retryable and has retries left.
+
+    After three failures in a row your session fails: you lose your other tasks and your locks at once.
+    """
     body = {"claim_token": claim_token, "error_message": error_message, "retryable": retryable}
     return await _call("POST", f"tasks/{task_id}/fail", body)
 
@@ -407,7 +420,7 @@ async def acquire_lock(
         float,
         Field(
             allow_inf_nan=False,
-            description="The lock expires after this many seconds, or when your session ends, even if that is before expires_at. To keep it longer, call acquire_lock again before then. That does not extend your session, so also call report_progress, or register_session with your lease_token and the same capabilities as before.",
+            description="The lock expires after this many seconds, or when your session ends or fails, even if that is before expires_at. To keep it longer, call acquire_lock again before then. That does not extend your session, so also call report_progress, or register_session with your lease_token and the same capabilities as before.",
         ),
     ] = 600,
     wait_s: Wait = 0,

@@ -233,6 +233,65 @@ def test_claim_by_a_paused_session_explains_how_to_continue(site, name):
     assert [task["id"] for task in resumed["tasks"]] == [made["id"]]
 
 
+def test_extending_a_session_that_has_ended_says_that_its_locks_are_gone(site, name):
+    me, key = name("mcp"), name("file")
+
+    async def conversation(call, _):
+        who = {"session_name": me, "provider": "claude"}
+        first = await call("register_session", **who)
+        await call("acquire_lock", lock_key=key, owner_id=me)
+        extended = await call("register_session", **who, lease_token=first["lease_token"])
+        await call("leave", session_name=me, lease_token=first["lease_token"])
+        await call("acquire_lock", lock_key=key, owner_id="ben", ttl_s=1)
+        late = await call("register_session", **who, lease_token=first["lease_token"])
+        await call("leave", session_name=me, lease_token=late["lease_token"])
+        return first, extended, late
+
+    first, extended, late = converse(site, conversation)
+
+    assert "advice" not in first | extended
+    assert "no longer hold" in late["advice"]
+
+
+def test_model_is_told_that_failing_tasks_can_cost_it_its_locks(site, name):
+    kind, me, key = name("bad"), name("mcp"), name("file")
+    for _ in range(3):
+        site.task(name("t"), task_type=kind)
+
+    async def conversation(call, client):
+        lease = await call("register_session", session_name=me, provider="claude")
+        held = {"session_name": me, "lease_token": lease["lease_token"]}
+        await call("acquire_lock", lock_key=key, owner_id=me)
+        for task in (await call("claim_tasks", **held, max=3, task_types=[kind]))["tasks"]:
+            proof = {"task_id": task["id"], "claim_token": task["claim_token"]}
+            await call("fail_task", **proof, error_message="no", retryable=False)
+        await call("acquire_lock", lock_key=key, owner_id="ben", ttl_s=1)
+        await call("leave", **held)
+        return {tool.name: tool for tool in (await client.list_tools()).tools}
+
+    tools = converse(site, conversation)
+
+    assert "locks" in tools["fail_task"].description
+    assert "ends or fails" in tools["acquire_lock"].input_schema["properties"]["ttl_s"]["description"]
+
+
+def test_model_is_told_to_report_in_time_for_a_short_claim(site, name):
+    kind, me = name("short"), name("mcp")
+    site.task(name("t"), task_type=kind, claim_ttl_s=60)
+
+    async def conversation(call, client):
+        lease = await call("register_session", session_name=me, provider="claude")
+        held = {"session_name": me, "lease_token": lease["lease_token"]}
+        (task,) = (await call("claim_tasks", **held, task_types=[kind]))["tasks"]
+        await call("leave", **held)
+        return task, {tool.name: tool for tool in (await client.list_tools()).tools}
+
+    task, tools = converse(site, conversation)
+
+    assert task["claim_expires_in_s"] <= 60
+    assert "claim_expires_in_s" in tools["report_progress"].description
+
+
 async def test_claim_without_task_data_advises_calling_get_task(monkeypatch):
     answers = [{"directives": []}, {"tasks": [{"id": "t1", "task_data": None}]}]
     monkeypatch.setattr("coordination.agent.mcp._call", AsyncMock(side_effect=answers))
