@@ -88,6 +88,9 @@ HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a fa
 CONVERSATION_KEPT_S = 30 * 86_400.0  # as long as Claude Code keeps one by default (`cleanupPeriodDays`)
 CONVERSATION_KEYS = frozenset({"hook_options", "untold"})  # either marks a state file as a conversation's
 TRANSCRIPT_TAIL_BYTES = 2**20  # ample for what a transcript gains during the model's last answer
+# Parts of the API's 503s that are meant for the sender of a single attempt.
+NOTHING_CHANGED = "Nothing was changed"
+REPEAT_ADVICE = " Repeat it with the same Idempotency-Key."
 FAILED_SESSION_ADVICE = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
     "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
@@ -274,6 +277,7 @@ class Client:
             headers["Content-Type"] = "application/json"
         backoff = Backoff(self._retry_s if retry_s is None else retry_s)
         unexpected_at: list[float] = []
+        is_in_doubt = False
         while True:
             try:
                 status, retry_after_s, answer = self._send_once(
@@ -295,6 +299,7 @@ class Client:
                 problem = _error_of(status, answer)
                 if not self._is_worth_retrying(problem, unexpected_at):
                     raise problem
+            is_in_doubt |= not (400 <= problem.status < 500 or str(problem).startswith(NOTHING_CHANGED))
             pause_s = backoff.next_pause_s(retry_after_s)
             if pause_s is not None and not stop():
                 self._log("retrying", pause_s=round(pause_s, 2), reason=str(problem))
@@ -302,6 +307,7 @@ class Client:
             if pause_s is None or stop():
                 # Whatever the last error was, another attempt might have succeeded.
                 problem.code = UNREACHED
+                problem.args = (_about_all_attempts(str(problem), is_in_doubt=is_in_doubt),)
                 raise problem
 
     def _is_worth_retrying(self, problem: AgentError, unexpected_at: list[float]) -> bool:
@@ -334,6 +340,14 @@ class Client:
             )
         self._was_reached |= answer.status < 300
         return answer.status, _retry_after_s(answer.headers.get("Retry-After")), body
+
+
+def _about_all_attempts(detail: str, *, is_in_doubt: bool) -> str:
+    """Turn the last attempt's `detail` into the request's. Our caller cannot repeat our idempotency key."""
+    if is_in_doubt and detail.startswith(NOTHING_CHANGED):
+        reason = detail.removeprefix(NOTHING_CHANGED)
+        return f"The last attempt failed, but an earlier attempt may have taken effect{reason}"
+    return detail.removesuffix(REPEAT_ADVICE)
 
 
 def _is_site(url: str) -> bool:

@@ -17,6 +17,7 @@ from unittest.mock import ANY
 import pytest
 
 from coordination.agent import gaia_agent
+from coordination.api.refusals import REPEAT_ADVICE
 from tests.agent.server import CLIENT, GRANTED, Agent, Server, problem, task
 from tests.running import free_port
 
@@ -568,6 +569,32 @@ def test_missing_url_or_key_error_names_the_variable(agent, variable, code):
     done = agent("register")
 
     assert (done.returncode, f"set {variable}, or give --" in done.stderr) == (code, True)
+
+
+NO_LEADER = (503, {}, {"type": "no-leader", "detail": "Nothing was changed: no leader."})
+MAYBE_DETAIL = f"The request may or may not have been applied: no answer. {REPEAT_ADVICE}"
+MAYBE = (503, {}, {"type": "overloaded", "detail": MAYBE_DETAIL, "outcome": "unknown"})
+
+
+@pytest.mark.parametrize(
+    ("first", "is_in_doubt"), [(MAYBE, True), ((504, {}, b""), True), (NO_LEADER, False)]
+)
+def test_last_refusal_does_not_deny_what_an_earlier_attempt_may_have_done(server, agent, first, is_in_doubt):
+    server.on("POST locks/k/acquire", first, NO_LEADER)
+
+    done = agent("lock", "acquire", "k", "--retry-s", "2")
+
+    last = done.stderr.splitlines()[-1]
+    assert (done.returncode, "Nothing was changed" in last) == (7, not is_in_doubt)
+    assert ("an earlier attempt may have taken effect" in last) is is_in_doubt
+
+
+def test_unknown_outcome_does_not_ask_the_user_for_a_header(server, agent):
+    server.on("POST locks/k/acquire", MAYBE)
+
+    done = agent("lock", "acquire", "k", "--retry-s", "0")
+
+    assert done.stderr == "gaia-agent: The request may or may not have been applied: no answer.\n"
 
 
 def test_expired_lease_error_advises_registering_again(server, agent):
