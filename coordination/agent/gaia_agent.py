@@ -1453,13 +1453,14 @@ class Worker:
         self._stop_all.set()
         with self._lock:
             unfinished = list(self._running)
+        lost = [work for work in unfinished if work.cancelled.is_set() and not work.is_reported]
         for work in unfinished:
             # Cancel all of them first, so that their threads stop them in parallel, within one grace period.
             work.cancelled.set()
         for work in unfinished:
             work.stop(self._arguments.grace_s)
             work.forget_progress()
-            self._emit("handed_back", task=work.id)
+            self._emit("stopped" if work in lost else "handed_back", task=work.id)
         self._has_stopped.set()
         try:
             self._session.goodbye(retry_s=min(GOODBYE_RETRY_S, self._arguments.retry_s))
@@ -1658,7 +1659,7 @@ class Worker:
 
     def _drop(self, work: Work) -> None:
         self._session.state_file.forget_claim(work.id)
-        if not self._stop_all.is_set():  # otherwise `_shut_down` reports it as handed back
+        if not self._stop_all.is_set():  # otherwise `_shut_down` reports it
             self._emit("stopped", task=work.id)
 
     def _report(self, work: Work, status: int) -> None:

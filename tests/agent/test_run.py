@@ -957,6 +957,22 @@ def test_task_granted_to_an_open_long_poll_after_sigterm_is_run(server, agent, t
     assert len(server.received("POST tasks/claim")) == 2
 
 
+def test_cancelled_task_is_not_called_handed_back_if_the_worker_ends_during_its_grace_period(
+    server, agent, tmp_path
+):
+    cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
+    script = f"trap 'echo $$ > {tmp_path}/asked' TERM; echo $$ > {tmp_path}/pid; while :; do sleep 0.1; done"
+    server.with_tasks(task(1))
+    worker = agent.begin("run", "--json", "--drain-s", "0", "--grace-s", "3", "--", "sh", "-c", script)
+    running_pid(tmp_path / "pid")
+    server.on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
+    running_pid(tmp_path / "asked")
+
+    worker.signal()
+
+    assert kinds(worker.events())[-3:] == ["cancelled", "stopped", "goodbye"]
+
+
 def test_task_that_outlasts_the_drain_time_is_handed_back(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.with_tasks(task(1))
