@@ -505,6 +505,16 @@ def test_four_students_stuck_on_an_item_open_a_card_instead_of_interrupting_sing
     assert len(state.cards) == 1
 
 
+def test_single_pause_does_not_count_for_a_card_however_long_it_was():
+    pupils = [Pupil(f"pupil-{index}").does(10, "click", item="7").does(370, "click") for index in range(8)]
+    without_idle = from_dict({"detectors": {"idle": {"enabled": False}}})
+
+    state, _ = run(*pupils, until_s=400, profile=without_idle)
+
+    assert len(classroom.open_episodes(state)) == 8
+    assert state.cards == {}
+
+
 @pytest.mark.parametrize(
     ("metric_type", "at_s", "cards"), [("pause", [50], 0), ("pause", [50, 100], 1), ("click", [0], 1)]
 )

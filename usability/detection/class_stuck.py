@@ -19,7 +19,7 @@ from usability.detection.detectors.hesitation import Hesitation
 from usability.detection.kinds import STRUGGLE_FAMILIES
 from usability.detection.packing import digest
 from usability.detection.policy import ClassStuckPolicy
-from usability.detection.signals import Reason, Signal, Strength
+from usability.detection.signals import Reason, Signal
 from usability.detection.words import named_item, named_skill, say
 
 SubjectKind = Literal["item", "skill"]
@@ -59,7 +59,7 @@ def counts_for_card(signal: Signal) -> bool:
 
     A single finished pause does not, because every student has one after the teacher has spoken.
     """
-    is_one_pause = signal.detector == Hesitation.name and signal.strength == Strength.WEAK
+    is_one_pause = signal.detector == Hesitation.name and signal.evidence.numbers["pauses"] == 1
     return signal.family in STRUGGLE_FAMILIES and not is_one_pause
 
 

@@ -91,7 +91,7 @@ def without_text(state: HesitationState) -> HesitationState:
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 11
+    version = 12
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState
