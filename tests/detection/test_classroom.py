@@ -1357,3 +1357,13 @@ def test_time_to_load_a_snapshot_grows_only_linearly_with_the_desks():
 
 def test_evicted_apps_keep_the_cost_of_a_step_linear():
     assert _calls_to_fold(800) < 2.2 * _calls_to_fold(400)
+
+
+# Optional values and tuned parameters
+
+
+@pytest.mark.parametrize("value", [0, 0.3, 1])
+def test_completion_of_any_value_closes_the_item(value):
+    pupil = Pupil().does(5, "click", item="7").does(10, "completion", value)
+
+    assert run(pupil.does(400, "click"), until_s=450)[1] == []

@@ -42,8 +42,9 @@ ACTIVITY: frozenset[str] = COUNTS | frozenset(
 OUTCOMES: frozenset[str] = frozenset(
     {MetricType.ANSWER, MetricType.ERROR, MetricType.HINT, MetricType.COMPLETION}
 )
-# Metric types whose value is not a count, so that 0 is still an action: a wrong answer, or a hint of level 0.
-NOT_COUNTED: frozenset[str] = frozenset({MetricType.ANSWER, MetricType.HINT})
+# Metric types whose value is not a count, so that 0 is still an action: a wrong answer, a hint of level 0, or a
+# completion with a score of 0.
+NOT_COUNTED: frozenset[str] = frozenset({MetricType.ANSWER, MetricType.HINT, MetricType.COMPLETION})
 
 
 def is_activity(observation: Observation) -> bool:

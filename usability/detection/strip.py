@@ -70,7 +70,7 @@ def typed(
 def mark_of(observation: Observation) -> StripPoint | None:
     """Return the mark for an observation other than a keystroke, or None if it has none.
 
-    A value of 0 reports that nothing happened, except as the level of a hint.
+    A value of 0 reports that nothing happened, except for a hint or a completion.
     """
     kind = observation.metric_type
     if kind == ANSWER:

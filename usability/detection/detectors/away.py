@@ -37,7 +37,7 @@ class AwayState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Away(Detector[AwayState, AwayParams]):
     name = "away"
-    version = 1
+    version = 2
     family = SignalFamily.AWAY
     listens = ACTIVITY | {BLUR}
     State = AwayState

@@ -91,7 +91,7 @@ def without_text(state: HesitationState) -> HesitationState:
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 12
+    version = 13
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState

@@ -46,7 +46,7 @@ class IdleState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Idle(Detector[IdleState, IdleParams]):
     name = "idle"
-    version = 3
+    version = 4
     family = SignalFamily.PAUSE
     listens = ACTIVITY | {BLUR}
     State = IdleState
