@@ -1367,3 +1367,17 @@ def test_completion_of_any_value_closes_the_item(value):
     pupil = Pupil().does(5, "click", item="7").does(10, "completion", value)
 
     assert run(pupil.does(400, "click"), until_s=450)[1] == []
+
+
+@pytest.mark.parametrize(("every_s", "is_guessing"), [(25, False), (2, True)])
+def test_answers_with_a_duration_of_zero_are_timed_by_their_gaps(every_s, is_guessing):
+    _, decisions = run(Pupil().answers("---+-", every_s=every_s, duration_ms=0), until_s=150)
+
+    assert bool(episode_changes(decisions, SignalFamily.GUESSING)) == is_guessing
+
+
+def test_durations_of_zero_do_not_become_the_usual_pace():
+    pupil = Pupil().answers("+" * 10, every_s=20, duration_ms=0)
+    pupil.answers("+++", from_s=210, every_s=20, duration_ms=20_000)
+
+    assert run(pupil, until_s=300)[1] == []

@@ -107,7 +107,8 @@ def from_typed_metric(
 ) -> Observation:
     """Like `from_metric`, for metadata that was decoded straight into its type.
 
-    An `answer` takes `correct` from its metadata. Without that key, it is right if its value is 1.
+    An `answer` takes `correct` from its metadata. Without that key, it is right if its value is 1. A
+    `duration_ms` of 0 comes from an app that did not measure, and counts as left out.
     """
     correct = metadata.correct
     if correct is None and metric_type == "answer":
@@ -129,7 +130,7 @@ def from_typed_metric(
         metadata.is_bottom,
         None if metadata.hint_level is None else int(metadata.hint_level),
         None if metadata.attempt is None else int(metadata.attempt),
-        None if metadata.duration_ms is None else int(metadata.duration_ms),
+        int(metadata.duration_ms or 0) or None,
         metadata.late,
         sdk=metadata.sdk,
     )

@@ -42,7 +42,7 @@ class HintRushState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class HintRush(Detector[HintRushState, HintRushParams]):
     name = "hint_rush"
-    version = 4
+    version = 5
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.HINT, MetricType.ANSWER, MetricType.COMPLETION})
     State = HintRushState

@@ -50,7 +50,7 @@ class RapidGuessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
     name = "rapid_guess"
-    version = 3
+    version = 4
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.ANSWER})
     State = RapidGuessState

@@ -54,7 +54,7 @@ class ShiftState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Shift(Detector[ShiftState, ShiftParams]):
     name = "shift"
-    version = 2
+    version = 3
     family = SignalFamily.PACE
     listens = LISTENS
     quiet_on = frozenset({MetricType.NAVIGATION})
