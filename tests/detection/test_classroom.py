@@ -1381,3 +1381,17 @@ def test_durations_of_zero_do_not_become_the_usual_pace():
     pupil.answers("+++", from_s=210, every_s=20, duration_ms=20_000)
 
     assert run(pupil, until_s=300)[1] == []
+
+
+@pytest.mark.parametrize(
+    ("last", "tuned", "strong_at_s"),
+    [
+        ("blur", {"away": {"away_s": 15}}, 310),
+        ("click", {"idle": {"warn_s": 100}}, 310),
+        ("click", {"idle": {"warn_s": 60, "strong_s": 70}}, 80),
+    ],
+)
+def test_tuned_absence_becomes_strong_on_time_between_two_repeats(last, tuned, strong_at_s):
+    _, decisions = run(Pupil().does(10, last), until_s=400, profile=from_dict({"detectors": tuned}))
+
+    assert next(at_s for at_s, _, severity in episode_changes(decisions) if severity != "low") == strong_at_s

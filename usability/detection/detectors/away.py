@@ -37,7 +37,7 @@ class AwayState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Away(Detector[AwayState, AwayParams]):
     name = "away"
-    version = 2
+    version = 3
     family = SignalFamily.AWAY
     listens = ACTIVITY | {BLUR}
     State = AwayState
@@ -65,7 +65,10 @@ class Away(Detector[AwayState, AwayParams]):
     def due_ms(self, state: AwayState, params: AwayParams) -> int | None:
         if not state.since_ms:
             return None
-        return state.said_ms + REPEAT_EVERY_MS if state.said_ms else state.since_ms + params.away_s * 1000
+        if not state.said_ms:
+            return state.since_ms + params.away_s * 1000
+        repeat_ms, strong_ms = state.said_ms + REPEAT_EVERY_MS, state.since_ms + params.strong_s * 1000
+        return strong_ms if state.said_ms < strong_ms < repeat_ms else repeat_ms
 
     def on_time(
         self, state: AwayState, now_ms: int, params: AwayParams

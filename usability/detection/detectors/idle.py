@@ -46,7 +46,7 @@ class IdleState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Idle(Detector[IdleState, IdleParams]):
     name = "idle"
-    version = 4
+    version = 5
     family = SignalFamily.PAUSE
     listens = ACTIVITY | {BLUR}
     State = IdleState
@@ -82,7 +82,10 @@ class Idle(Detector[IdleState, IdleParams]):
     def due_ms(self, state: IdleState, params: IdleParams) -> int | None:
         if not state.is_open:
             return None
-        return state.said_ms + REPEAT_EVERY_MS if state.said_ms else state.last_ms + params.warn_s * 1000
+        if not state.said_ms:
+            return state.last_ms + params.warn_s * 1000
+        repeat_ms, strong_ms = state.said_ms + REPEAT_EVERY_MS, state.last_ms + params.strong_s * 1000
+        return strong_ms if state.said_ms < strong_ms < repeat_ms else repeat_ms
 
     def on_time(
         self, state: IdleState, now_ms: int, params: IdleParams
