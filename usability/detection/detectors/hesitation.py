@@ -13,7 +13,8 @@ failed, or `settle_s` (60 s) after the last pause.
 - A gap that ends with a help request does not count. The student has not resumed, and has a card already.
 - A pause of over an hour means that the student had left, and does not count. Nor does one in which the
   student worked in another app, went to another class's lesson, or left because the lesson had ended.
-- A pause that has not ended is left to idle, and one with the app in the background to away.
+- A pause that has not ended is left to idle, and a gap with the app in the background to away. A pause
+  that the app reports counts even if it was in the background.
 - The onset is the start of the pause that raised the signal. Pauses from before it was last cleared still
   count, but do not move the onset back.
 

@@ -3,8 +3,8 @@
 Rule: at least `wrong` (3) wrong answers on the current item without a hint, while at most `low` (5) of the
 last `window` (10) answers are right. Missing answers count as right. The rule applies only to a student who
 has opened a hint in this app before, because otherwise the app may simply have none. The signal is cleared by
-a hint, a right answer, a completion that has not failed, another item, or `forget_s` (300 s) without an
-answer. A wrong answer from before such a break is not used as the onset.
+a hint, a right answer, a completion that has not failed, an answer on another item, or `forget_s` (300 s)
+without an answer. A wrong answer from before such a break is not used as the onset.
 Source: the "not using hints" state of Lumilo's struggle detector (Holstein, McLaren, Aleven 2018).
 """
 

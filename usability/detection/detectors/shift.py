@@ -5,7 +5,8 @@ Rule: a one-sided CUSUM of x, the logarithm of the seconds an answer took: S = m
 are exponentially weighted (`weight` 0.05), and frozen while S > 0. The signal is raised at S >= `h` (8) if S
 has grown by at least `k` (0.5) per answer. It is cleared under `h` / 2, or after `forget_s` (300 s) without
 an answer. S is capped at 2 `h`, so that it clears soon after the student is back at the usual pace. pace_drop
-detects two very slow answers, whereas this detects many slightly slow ones.
+detects two very slow answers, whereas this detects many slightly slow ones. S grows by at most 2 - `k` per
+answer, so with a `k` above 1 the signal is never raised.
 
 It is off by default because answer time depends on the item as much as on the student. In two calm simulated
 lessons it reached warning level three times and twice, about half of what a teacher should get from all rules

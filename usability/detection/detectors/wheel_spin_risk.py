@@ -2,8 +2,8 @@
 
 Rule: from answer number `from_try` (4) at a skill, the signal is raised while the score of `practice.py` (the
 probability that ten tries pass without three right in a row) is at least `score`. It is cleared when the
-score falls under `score_clear`, on mastery, by an answer at another skill, when wheel_spinning takes over at
-the tenth try, or after `forget_s` (300 s) without an answer.
+score falls under `score_clear`, on mastery, by an answer at another skill, at the tenth try (even if
+wheel_spinning is tuned to take over later), or after `forget_s` (300 s) without an answer.
 Source: the score was fitted and measured on tutor sequences (bench/fit_wheel_spin.py, bench/wheelspin.py).
 The default threshold flags the top fifth of the students who have not mastered a skill after five answers.
 Teachers see a count of tries, not a probability.
