@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count, F, Max, Q, Sum
+from django.db.models import F, Max, Q, Sum
 
 from usability import access
 from usability.detection.kinds import Severity
@@ -32,7 +32,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UnhelpedMoment,
 )
-from usability.policies import day_of, zone_of
+from usability.policies import roster_during, zone_of
 from usability.proportions import Share
 from usability.selectors.shapes import Effect
 
@@ -148,7 +148,7 @@ def trends(
     )
     measured = [row for row in helped if row.effect is not None]
     help_kinds, unhelped = _effects_by_kind(measured, _comparable_moments(measured, classroom, since, until))
-    pupils = _pupil_count(classroom, since, until)
+    pupils = len(roster_during(classroom, since, until - dt.timedelta.resolution))  # `until` is exclusive
     return Trends(
         classroom_id=classroom.pk,
         name=classroom.name,
@@ -165,19 +165,6 @@ def trends(
         ratings=tuple(_ratings(classroom, since, until)),
         is_archived=classroom.is_archived,
     )
-
-
-def _pupil_count(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> int:
-    """Return how many students were enrolled during the period or, if it predates them all, afterwards.
-
-    Imported work can be older than every enrollment.
-    """
-    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lt=day_of(classroom, since))
-    counts = places.aggregate(
-        during=Count("student", distinct=True, filter=Q(created_at__lt=until)),
-        since=Count("student", distinct=True),
-    )
-    return counts["during"] or counts["since"]
 
 
 # Nearly every student stops to think once per lesson. If low-severity signals counted, a calm class would
