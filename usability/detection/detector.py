@@ -45,6 +45,13 @@ OUTCOMES: frozenset[str] = frozenset(
 # Metric types whose value is not a count, so that 0 is still an action: a wrong answer, a hint of level 0, or a
 # completion with a score of 0.
 NOT_COUNTED: frozenset[str] = frozenset({MetricType.ANSWER, MetricType.HINT, MetricType.COMPLETION})
+REPEAT_EVERY_MS = 60_000  # an absence is repeated each minute, because its text states whole minutes
+
+
+def next_repeat_ms(said_ms: int, *, strong_ms: int) -> int:
+    """Return when an absence that was signalled at `said_ms` is due again: in a minute, or as it becomes strong."""
+    repeat_ms = said_ms + REPEAT_EVERY_MS
+    return strong_ms if said_ms < strong_ms < repeat_ms else repeat_ms
 
 
 def is_activity(observation: Observation) -> bool:

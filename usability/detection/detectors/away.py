@@ -11,13 +11,19 @@ from typing import Annotated
 
 import msgspec
 
-from usability.detection.detector import ACTIVITY, NEVER, NOTHING, Detector, Params, is_activity
+from usability.detection.detector import (
+    ACTIVITY,
+    NEVER,
+    NOTHING,
+    Detector,
+    Params,
+    is_activity,
+    next_repeat_ms,
+)
 from usability.detection.kinds import BLUR, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
-
-REPEAT_EVERY_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
 
 
 class AwayParams(Params, frozen=True, kw_only=True):
@@ -67,8 +73,7 @@ class Away(Detector[AwayState, AwayParams]):
             return None
         if not state.said_ms:
             return state.since_ms + params.away_s * 1000
-        repeat_ms, strong_ms = state.said_ms + REPEAT_EVERY_MS, state.since_ms + params.strong_s * 1000
-        return strong_ms if state.said_ms < strong_ms < repeat_ms else repeat_ms
+        return next_repeat_ms(state.said_ms, strong_ms=state.since_ms + params.strong_s * 1000)
 
     def on_time(
         self, state: AwayState, now_ms: int, params: AwayParams

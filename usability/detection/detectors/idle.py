@@ -16,13 +16,11 @@ from typing import Annotated
 
 import msgspec
 
-from usability.detection.detector import ACTIVITY, NOTHING, Detector, Params, is_activity
+from usability.detection.detector import ACTIVITY, NOTHING, Detector, Params, is_activity, next_repeat_ms
 from usability.detection.kinds import ANSWER, BLUR, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
-
-REPEAT_EVERY_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
 
 
 class IdleParams(Params, frozen=True, kw_only=True):
@@ -84,8 +82,7 @@ class Idle(Detector[IdleState, IdleParams]):
             return None
         if not state.said_ms:
             return state.last_ms + params.warn_s * 1000
-        repeat_ms, strong_ms = state.said_ms + REPEAT_EVERY_MS, state.last_ms + params.strong_s * 1000
-        return strong_ms if state.said_ms < strong_ms < repeat_ms else repeat_ms
+        return next_repeat_ms(state.said_ms, strong_ms=state.last_ms + params.strong_s * 1000)
 
     def on_time(
         self, state: IdleState, now_ms: int, params: IdleParams
