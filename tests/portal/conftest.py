@@ -49,6 +49,18 @@ def alert(classroom):
 
 
 @pytest.fixture
+def class_card(classroom):
+    return services.raise_alert(
+        classroom=classroom,
+        student_id=None,
+        app_name="fractions-lab",
+        alert_type="class_stuck",
+        severity="critical",
+        details={},
+    )
+
+
+@pytest.fixture
 def as_alice(alice):
     client = Client()
     client.force_login(alice)

@@ -56,17 +56,10 @@ def test_name_that_is_written_right_to_left_is_isolated_in_a_toast(as_alice, cla
         ("helped", "Noted: you helped the class"),
     ],
 )
-def test_toast_of_a_class_card_names_the_class_only_for_a_visit(as_alice, classroom, verb, sentence):
-    alert = services.raise_alert(
-        classroom=classroom,
-        student_id=None,
-        app_name="fractions-lab",
-        alert_type="class_stuck",
-        severity="critical",
-        details={},
-    )
-
-    assert sentence in tap(as_alice, classroom, alert, verb).text
+def test_toast_of_a_class_card_names_the_class_only_for_a_visit(
+    as_alice, classroom, class_card, verb, sentence
+):
+    assert sentence in tap(as_alice, classroom, class_card, verb).text
 
 
 def test_on_my_way_is_visible_to_co_teachers(as_alice, classroom, alert, bob, client):

@@ -45,6 +45,10 @@ def page_of(client, classroom, name, **query):
     return client.get(reverse(f"portal:{name}", args=[classroom.pk]), query)
 
 
+def rows_of(answer):
+    return list(csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig"))))
+
+
 @pytest.fixture
 def history(classroom, alice):
     """Add four more students, and five weeks of signals, interventions with effects, ratings and snapshots."""
@@ -277,7 +281,7 @@ def test_csv_export_lists_signals_and_logs_access_to_each_student(as_alice, clas
     classroom.alerts.update(state="resolved", closed_at=F("detected_at") + dt.timedelta(minutes=6))
 
     answer = page_of(as_alice, classroom, "signals-csv", period="weeks")
-    rows = list(csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig"))))
+    rows = rows_of(answer)
 
     assert answer["Content-Type"].startswith("text/csv")
     assert "signals-7B-Maths-" in answer["Content-Disposition"]
@@ -310,7 +314,7 @@ def test_csv_export_gives_the_current_seat_of_a_student_who_left_and_came_back(a
 
     answer = page_of(as_alice, classroom, "signals-csv")
 
-    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    (row,) = rows_of(answer)
     assert row["seat"] == "B3"
 
 
@@ -321,7 +325,7 @@ def test_csv_export_uses_the_school_time_zone(as_alice, classroom, history):
 
     answer = page_of(as_alice, classroom, "signals-csv", period="weeks")
 
-    (first, *_) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    (first, *_) = rows_of(answer)
     assert first["began"].endswith("+05:30")
     assert first["ended"].endswith("+05:30")
     assert f"-{today}.csv" in answer["Content-Disposition"]
@@ -335,39 +339,23 @@ def test_csv_export_uses_the_school_time_zone(as_alice, classroom, history):
     ],
 )
 def test_csv_export_does_not_end_a_signal_of_the_whole_class_with_the_teachers_tap(
-    as_alice, alice, classroom, ending, ended
+    as_alice, alice, classroom, class_card, ending, ended
 ):
-    card = services.raise_alert(
-        classroom=classroom,
-        student_id=None,
-        app_name="lab",
-        alert_type="class_stuck",
-        severity="warning",
-        details={},
-    )
-    services.helped(card.pk, who=alice, category="explained")
+    services.helped(class_card.pk, who=alice, category="explained")
     classroom.alerts.update(details=ending)
 
     answer = page_of(as_alice, classroom, "signals-csv")
 
-    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    (row,) = rows_of(answer)
     assert row["ended"] == ended
 
 
-def test_csv_export_ends_a_card_of_the_whole_class_that_detection_has_lost(as_alice, classroom):
-    services.raise_alert(
-        classroom=classroom,
-        student_id=None,
-        app_name="lab",
-        alert_type="class_stuck",
-        severity="warning",
-        details={},
-    )
+def test_csv_export_ends_a_card_of_the_whole_class_that_detection_has_lost(as_alice, classroom, class_card):
     services.expire_alerts(now=timezone.now() + dt.timedelta(hours=2))
 
     answer = page_of(as_alice, classroom, "signals-csv")
 
-    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    (row,) = rows_of(answer)
     assert (row["state"], bool(row["ended"])) == ("expired", True)
 
 
@@ -376,7 +364,7 @@ def test_csv_export_ends_a_signal_that_a_person_has_resolved(as_alice, classroom
 
     answer = page_of(as_alice, classroom, "signals-csv")
 
-    rows = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    rows = rows_of(answer)
     assert {bool(row["ended"]) for row in rows} == {True}
 
 
@@ -387,7 +375,7 @@ def test_csv_export_gives_the_time_of_the_first_of_several_interventions(as_alic
 
     answer = page_of(as_alice, classroom, "signals-csv")
 
-    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    (row,) = rows_of(answer)
     assert (row["help"], row["helped_at"]) == ("hinted, paired", first.isoformat(timespec="seconds"))
 
 
@@ -404,7 +392,7 @@ def test_csv_export_gives_no_visit_for_an_alert_that_was_not_on_the_card(
 
     answer = page_of(as_alice, classroom, "signals-csv")
 
-    rows = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    rows = rows_of(answer)
     assert [row["help"] for row in rows] == ["explained", ""]
 
 
@@ -428,7 +416,7 @@ def test_csv_export_gives_a_visit_for_each_signal_that_the_student_had_at_the_ti
 
     answer = page_of(as_alice, classroom, "signals-csv")
 
-    rows = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    rows = rows_of(answer)
     assert [row["help"] for row in rows] == ["hinted", "hinted", "", ""]
 
 
@@ -440,9 +428,7 @@ def test_csv_export_quotes_the_other_characters_at_which_libreoffice_splits(as_a
 
 
 def test_csv_export_escapes_a_cell_that_starts_a_formula(as_alice, classroom, history):
-    rows = csv.DictReader(
-        io.StringIO(page_of(as_alice, classroom, "signals-csv").content.decode("utf-8-sig"))
-    )
+    rows = rows_of(page_of(as_alice, classroom, "signals-csv"))
 
     assert {row["reason"] for row in rows} == {"'=5 wrong answers in a row"}
 
