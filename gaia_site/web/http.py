@@ -95,10 +95,9 @@ class Http(HttpToolsProtocol):
         super().on_url(url)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Count a header against the limit. Drop trailers (RFC 9110, 6.5.1), which could bypass a proxy's filter."""
+        """Count a header or trailer field against the limit."""
         self._count_head(len(name) + len(value) + 32)
-        if not self._has_head:
-            super().on_header(name, value)
+        super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
         """Start the application."""
@@ -181,8 +180,6 @@ class Http(HttpToolsProtocol):
         """Send a 400, or, if an earlier request is still unanswered, close after its response instead."""
         if self._is_answer_owed():
             self._end_after_answers()
-        elif self._is_answered_early():
-            self.transport.close()  # a second answer to this request would be taken for that to the next
         else:
             super().send_400_response(msg)
 
@@ -230,10 +227,6 @@ class Http(HttpToolsProtocol):
             return False
         is_earlier = self._is_complete or not self._has_head or self.parser.should_upgrade()
         return is_earlier or bool(self.pipeline) or self.cycle.response_started
-
-    def _is_answered_early(self) -> bool:
-        is_current = self.cycle is not None and self.cycle.scope is self.scope
-        return is_current and self.cycle.response_complete and not self._is_complete
 
     def _end_after_answers(self) -> None:
         if self.cycle.response_started:  # the response may be endless
