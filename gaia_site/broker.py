@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from typing import Any
 
 from redis import ConnectionError as Ended
@@ -14,6 +15,12 @@ from redis.retry import Retry as BlockingRetry
 log = logging.getLogger("gaia.push")
 
 JOIN_AGAIN_S = 3.0
+PUBLISHER_KEPT_S = 30.0
+"""How long the channel layer publishes through one connection before it opens another.
+
+A demoted primary keeps its connections open and accepts a message without passing it on, so no error tells a
+publisher of a failover. A subscriber can stay, because a replica delivers what its primary publishes.
+"""
 
 ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended, ReadOnlyError))
 """One retry for asyncio clients, which only discover on use that Redis has closed an idle connection.
@@ -26,8 +33,8 @@ FOLLOW_FAILOVER = BlockingRetry(NoBackoff(), 1, supported_errors=(ReadOnlyError,
 """One retry on a new connection for blocking clients. A demoted primary keeps its connections open."""
 
 
-class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
-    """A parser for asyncio subscribers that treats a dead connection as closed.
+class LayerParser(DefaultParser):  # type: ignore[misc, valid-type]
+    """The channel layer's parser, which treats a dead or outdated connection as closed.
 
     When the kernel times out a connection, redis-py mistakes the TimeoutError for its own read timeout and
     immediately reports that there is no message. The channel layer then polls in a tight loop that starves
@@ -36,6 +43,17 @@ class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
     The connection is also dropped if Redis rejects a subscription because it is full or busy, since only a
     reconnect subscribes again.
     """
+
+    def on_connect(self, connection: Any) -> None:
+        """Note when the connection was opened."""
+        super().on_connect(connection)
+        self._opened_s = time.monotonic()
+
+    async def can_read(self) -> Any:
+        """Have the pool, which asks this before each use, replace a connection older than `PUBLISHER_KEPT_S`."""
+        if time.monotonic() - self._opened_s > PUBLISHER_KEPT_S:
+            raise Ended("the address may lead to another server by now")
+        return await super().can_read()
 
     async def read_response(self, *args: Any, **kwargs: Any) -> Any:
         """Read one response. The caller's timeout arrives as a cancellation, so a TimeoutError is the kernel's."""

@@ -138,7 +138,7 @@ if GAIA.redis_url:
                     {
                         "address": GAIA.redis_url,
                         "retry": broker.ONCE_MORE,
-                        "parser_class": broker.ListeningParser,
+                        "parser_class": broker.LayerParser,
                     }
                 ],
                 "prefix": "gaia",

@@ -4,15 +4,19 @@ import asyncio
 import socket
 import time
 import uuid
+from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from channels.layers import get_channel_layer
+from redis.connection import parse_url
 
 from coordination.push import CANCELLATIONS, cancellations, publish_cancellation
 from gaia_site import broker
 from tests.broker import OwnRedis, queues_left_by
 from tests.polling import until
+from tests.relay import RedisRelay
 from usability import push, watching
 from usability.selectors.watch import Baseline
 
@@ -43,13 +47,18 @@ async def test_retrying_the_broker_leaks_no_queues_and_logs_once(
     assert caplog.messages.count("hints_not_heard") == 1
 
 
+def use_redis_at(url: str, settings: Any) -> None:
+    """Point the channel layer at `url`."""
+    layer = settings.CHANNEL_LAYERS["default"]
+    (host,) = layer["CONFIG"]["hosts"]
+    config = layer["CONFIG"] | {"hosts": [host | {"address": url}]}
+    settings.CHANNEL_LAYERS = {"default": layer | {"CONFIG": config}}
+
+
 @pytest.fixture
 def at_own_redis(settings: Any, own_redis: OwnRedis) -> OwnRedis:
     """Point the channel layer at this test's own Redis, and return that Redis."""
-    layer = settings.CHANNEL_LAYERS["default"]
-    (host,) = layer["CONFIG"]["hosts"]
-    config = layer["CONFIG"] | {"hosts": [host | {"address": own_redis.url}]}
-    settings.CHANNEL_LAYERS = {"default": layer | {"CONFIG": config}}
+    use_redis_at(own_redis.url, settings)
     return own_redis
 
 
@@ -112,6 +121,46 @@ async def test_subscriber_whose_probes_vanish_without_an_error_logs_that_once(
     await until(lambda: subscriber._missed_probes > 10)
 
     assert caplog.messages.count("hints_lost") == 1
+
+
+def let_connections_age(monkeypatch: pytest.MonkeyPatch) -> None:
+    later = SimpleNamespace(monotonic=lambda: time.monotonic() + broker.PUBLISHER_KEPT_S)
+    monkeypatch.setattr(broker, "time", later)
+
+
+async def test_subscriber_keeps_its_connection_however_old_it_is(
+    at_own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    heard = list[uuid.UUID]()
+    push.HintSubscriber(heard.append)
+    await until_subscribed(at_own_redis)
+    (before,) = at_own_redis.client.client_list("pubsub")
+
+    let_connections_age(monkeypatch)
+    for _ in range(2):
+        await push._send({"classroom": str(uuid.uuid4())})
+    await until(lambda: len(heard) == 2)
+
+    assert [one["id"] for one in at_own_redis.client.client_list("pubsub")] == [before["id"]]
+
+
+async def test_hints_move_to_the_new_primary_while_the_old_one_still_accepts_them(
+    settings: Any, own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(RedisRelay()) as address:
+        login = address._to.get("username", "default")
+        own_redis.client.execute_command("ACL", "SETUSER", login, "on", "nopass", "&*", "+@all")
+        use_redis_at(address.url, settings)
+        await push._send({})
+        address._to = parse_url(own_redis.url)
+
+        await push._send({})
+        assert "cmdstat_publish" not in own_redis.client.info("commandstats")
+        let_connections_age(monkeypatch)
+        await push._send({})
+
+        assert own_redis.client.info("commandstats")["cmdstat_publish"]["calls"] == 1
+        await get_channel_layer().flush()
 
 
 async def test_subscriber_rejoins_its_expired_group_on_the_in_memory_layer(
