@@ -97,6 +97,25 @@ def test_worker_started_before_migrate_releases_its_classes(room, monkeypatch):
     assert not DetectionWorker.objects.exists()
 
 
+@pytest.mark.parametrize(
+    ("asked_s", "answered_s", "logged"),
+    [(3_600, 3_600, [3_600]), (-60, -60, [-60]), (1, 1, []), (-60, 60, [])],
+    ids=["ahead", "behind", "nearly right", "a slow statement"],
+)
+def test_worker_logs_once_that_its_clock_differs_from_that_of_postgresql(
+    room, monkeypatch, caplog, asked_s, answered_s, logged
+):
+    monkeypatch.setattr(ownership._clock_warnings, "_forget_at_s", float("-inf"))
+    offsets = itertools.cycle(dt.timedelta(seconds=one) for one in (asked_s, answered_s))
+    monkeypatch.setattr(ownership, "timezone", Mock(now=lambda: timezone.now() + next(offsets)))
+
+    for _ in range(2):
+        ownership.renew("first", (), now=timezone.now())
+
+    said = [int(one.ahead_s) for one in caplog.records if one.message == "clock_differs"]
+    assert said == logged
+
+
 def test_worker_backs_off_after_a_schema_error(room, monkeypatch):
     """If it rejoined at once, the other workers would keep losing classes before they could checkpoint them."""
     clock = Clock(begin_of_lesson())

@@ -8,6 +8,7 @@ over any surplus.
 """
 
 import datetime as dt
+import logging
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -15,13 +16,19 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.db import connection, transaction
+from django.utils import timezone
 
+from gaia_site.telemetry import RetryLog
 from usability.models import DetectionWorker, StreamPartition
 from usability.stream_partition import PARTITIONS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
+_clock_warnings = RetryLog(logging.getLogger("gaia.detection"), "clock_differs")
+
+# The difference from PostgreSQL's clock that is logged. It is the same as in the alert `GaiaClockWrong`.
+CLOCK_WARNS_AT = dt.timedelta(seconds=2)
 # The tolerated clock skew between components. A time further ahead than this means that a clock has been set
 # back.
 CLOCK_AHEAD = dt.timedelta(minutes=5)
@@ -174,13 +181,23 @@ def _renew_liveness(name: str, now: dt.datetime) -> None:
     Behind a connection pooler, which may close a backend at any time, no id is recorded. A pooler is
     recognised by reporting a different process id to its client than the server has.
     """
+    asked_at = timezone.now()
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO usability_detectionworker (name, started_at, until, backlog_s, backend_pid)"
             " VALUES (%s, %s, clock_timestamp() + %s, 0, CASE pg_backend_pid() WHEN %s THEN pg_backend_pid() END)"
-            " ON CONFLICT (name) DO UPDATE SET until = excluded.until, backend_pid = excluded.backend_pid",
+            " ON CONFLICT (name) DO UPDATE SET until = excluded.until, backend_pid = excluded.backend_pid"
+            " RETURNING clock_timestamp()",
             [name, now, LEASE, connection.connection.info.backend_pid],
         )
+        _warn_if_clocks_differ(cursor.fetchone()[0], asked_at=asked_at, answered_at=timezone.now())
+
+
+def _warn_if_clocks_differ(theirs: dt.datetime, *, asked_at: dt.datetime, answered_at: dt.datetime) -> None:
+    """Log a difference between PostgreSQL's clock and ours that a slow statement cannot explain."""
+    ahead = min(max(theirs, asked_at), answered_at) - theirs
+    if abs(ahead) > CLOCK_WARNS_AT:
+        _clock_warnings.warn(ahead_s=str(round(ahead.total_seconds())))
 
 
 def _fair_share() -> int:
