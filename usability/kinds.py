@@ -57,6 +57,9 @@ class AlertVerb(TextChoices, StrEnum):
 
 OPEN_ALERT_STATES = (AlertState.NEW, AlertState.ACKNOWLEDGED, AlertState.HELPING)
 
+# The alert types that are shown as a help request. Detection raises only the first.
+HELP_TYPES = frozenset({"help", "asked_for_help", "help_request"})
+
 # What `details["closed_by"]` of an episode and its alert can be, besides the detectors' own `ClosedBy`.
 LOST = "lost"  # a rebuilt state no longer had the episode
 RETRACTED = "late"  # the absence was only a delay in the network

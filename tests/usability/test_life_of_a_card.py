@@ -506,8 +506,9 @@ def test_answering_a_relapse_does_not_uncover_back_on_track(room, alice, lesson,
 
 def test_back_on_track_outlives_an_earlier_signal_a_low_one_and_a_help_request(alice, raised):
     earlier, recovery = raised(), raised(alert_type="recovered", severity="info")
+    requests = [raised(alert_type=kind) for kind in ("help", "help_request")]
 
-    for alert in (earlier, raised(severity="info"), raised(alert_type="help"), raised("p2")):
+    for alert in (earlier, raised(severity="info"), *requests, raised("p2")):
         services.resolve_alert(alert.pk, who=alice)
 
     recovery.refresh_from_db()

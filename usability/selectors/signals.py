@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 # The episode severity to assume when an alert's details contain none, by the alert's own severity.
 SEVERITY_OF_ALERT = {"info": "low", "warning": "medium", "critical": "critical"}
 KIND_RANK = {"help": 0, "class": 1, "student": 2}
-HELP_TYPES = frozenset({"help", "asked_for_help", "help_request"})
 UNDO_S = 10
 CHANGES_LIMIT = 200
 ROSTERS_KEPT = 256
@@ -191,7 +190,7 @@ def kind_of(alert: TeacherDashboardAlert) -> str:
     """Return the kind of card that shows the alert: help, class or student."""
     if alert.student_id is None:
         return "class"
-    return "help" if alert.alert_type in HELP_TYPES else "student"
+    return "help" if alert.alert_type in kinds.HELP_TYPES else "student"
 
 
 def severity_of(alert: TeacherDashboardAlert) -> str:

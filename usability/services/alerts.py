@@ -20,7 +20,7 @@ from django.utils import timezone
 
 from usability.access import get_alert, person
 from usability.errors import Conflict, Invalid, NotFound
-from usability.kinds import AlertSeverity, AlertState, AlertVerb
+from usability.kinds import HELP_TYPES, AlertSeverity, AlertState, AlertVerb
 from usability.models import (
     HELP_RUNS_OUT,
     AlertStep,
@@ -447,7 +447,7 @@ def _apply_step(
 
 def _expire_recoveries_before(alert: TeacherDashboardAlert, now: dt.datetime) -> None:
     """Expire the student's *Back on track* if `alert` is a relapse, or it would take the place of that card."""
-    if alert.student_id is None or alert.alert_type == "help" or alert.severity == AlertSeverity.INFO:
+    if alert.student_id is None or alert.alert_type in HELP_TYPES or alert.severity == AlertSeverity.INFO:
         return
     outdated = TeacherDashboardAlert.objects.open().filter(
         classroom=alert.classroom_id,
