@@ -770,8 +770,9 @@ def test_halted_note_is_shown_when_no_worker_owns_the_class(
     assert ('id="halted" role="alert">' in page) is is_said
 
 
-def test_halted_note_is_shown_when_detection_is_disabled(as_alice, classroom, settings, monkeypatch):
-    monkeypatch.setattr("usability.portal.views.is_detection_halted", lambda _: False)
+def test_halted_note_is_shown_when_detection_is_disabled(as_alice, classroom, settings):
+    partition = partition_of_classroom(classroom.pk)
+    StreamPartition.objects.create(partition=partition, cursor_received_at=timezone.now())
     address = reverse("portal:live", args=[classroom.pk])
     assert 'id="halted" role="alert" hidden>' in as_alice.get(address).text
 

@@ -118,8 +118,7 @@ def classes(request: HttpRequest) -> HttpResponse:
     with_zones = [(card, zones[card.id]) for card in cards]
     past = selectors.past_classrooms_of(request.user)
     context = {"cards": with_zones, "shown": shown, "past": past, "now": now, "section": "classes"}
-    halted = halted_among(zones) if settings.GAIA.frustration_detection_enabled else set(zones)
-    context |= {"halted": halted, "login": _login_fingerprint(request)}
+    context |= {"halted": halted_among(zones), "login": _login_fingerprint(request)}
     return render(request, "portal/classes.html", context)
 
 
@@ -172,7 +171,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         # The only seat in the tab order. The arrow keys reach the others.
         "first_taken": next((seat.place for seat in live_class.seats if seat.pupil), ""),
         "pupil_count": sum(astuple(live_class.tally)),
-        "is_halted": not settings.GAIA.frustration_detection_enabled or is_detection_halted(classroom_id),
+        "is_halted": is_detection_halted(classroom_id),
         "calls": _calls(live_class),
         "login": _login_fingerprint(request),
         "section": "live",

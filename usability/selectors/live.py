@@ -3,6 +3,7 @@
 import datetime as dt
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings
 from django.db import connection, transaction
 from django.db.models import F, Max
 from django.utils import timezone
@@ -93,13 +94,15 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
 def is_detection_halted(classroom_id: uuid.UUID) -> bool:
     """Return whether the class has been without a worker for longer than a takeover lasts.
 
-    That means that no worker is running, or that PostgreSQL is not accepting writes.
+    That means that detection is turned off, that no worker is running, or that PostgreSQL is not accepting writes.
     """
     return bool(halted_among([classroom_id]))
 
 
 def halted_among(classroom_ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
     """Return the classes for which `is_detection_halted`, in one query."""
+    if not settings.GAIA.frustration_detection_enabled:
+        return set(classroom_ids)
     partitions = {key: partition_of_classroom(key) for key in classroom_ids}
     served = ownership.served_among(partitions.values(), max_lag=HALTED_AFTER)
     return {key for key, partition in partitions.items() if partition not in served}
