@@ -839,6 +839,14 @@ def test_command_saves_one_global_profile_for_all_classes(room, other_room):
     assert DetectorProfile.objects.get().classroom is None
 
 
+def test_command_names_the_classes_that_a_global_profile_does_not_reach(room, other_room, alice):
+    save_version(who=alice, classroom=other_room, changes={})
+    saving = ("--set", "error_streak.enabled=false", "--save", "active")
+
+    assert command("--classroom", "all", *saving).endswith(f"for each one:\n  --classroom {other_room.pk}\n")
+    assert "does not apply" not in command("--classroom", str(other_room.pk), *saving)
+
+
 # ---------------------------------------------------------------- in the admin's queue
 
 

@@ -36,7 +36,7 @@ from usability.kinds import ProfileState, RunState
 from usability.models import App, BackTest, ClassroomMetricsSnapshot, DetectorProfile
 from usability.policies import PRESETS
 from usability.portal import why, words
-from usability.services.profiles import made_active_since, save_candidate
+from usability.services.profiles import classes_not_reached, made_active_since, save_candidate
 
 MOMENT = "%Y-%m-%dT%H:%M"
 # By this long after an episode has opened, its metrics have usually arrived. Closing takes longer (10 s by
@@ -319,10 +319,7 @@ class BackTestAdmin(Window):
 
 def _warn_of_classes_not_reached(request: HttpRequest, spec: BackTestSpec) -> None:
     """Name the tested classes in which a version for every class has no effect, although the result counts them."""
-    own = DetectorProfile.objects.filter(
-        state=ProfileState.ACTIVE, app_name=spec.app_name, classroom__in=spec.classroom_ids
-    )
-    if names := ", ".join(map(label_of, CLASSES.filter(pk__in=own.values("classroom")))):
+    if names := ", ".join(map(label_of, CLASSES.filter(pk__in=classes_not_reached(spec)))):
         messages.warning(
             request,
             f"It does not apply in these classes, which have their own profile: {names}. Save it for each one.",

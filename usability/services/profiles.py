@@ -11,6 +11,7 @@ from typing import Any
 
 from django.core.exceptions import ValidationError
 from django.db import connection, transaction
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from usability.access import person
@@ -183,6 +184,14 @@ def save_candidate(
             changes={name: getattr(tried, name) for name in SETTING_FIELDS},
             copied_from=tried,
         )
+
+
+def classes_not_reached(spec: BackTestSpec) -> QuerySet[Classroom]:
+    """Return the tested classes whose own profile overrides the candidate if it is saved for every class."""
+    own = DetectorProfile.objects.filter(
+        state=ProfileState.ACTIVE, app_name=spec.app_name, classroom__in=spec.classroom_ids
+    )
+    return Classroom.objects.filter(pk__in=own.values("classroom"))
 
 
 def _has_same_settings(one: DetectorProfile, other: DetectorProfile) -> bool:

@@ -16,7 +16,7 @@ from usability.backtest import queue, shadow
 from usability.backtest.run import CANDIDATE, LIMIT_S, PRESENT, TooLongError, run
 from usability.backtest.spec import LONGEST, BackTestSpec, SpecError, make_spec
 from usability.errors import UsabilityError
-from usability.services.profiles import save_candidate
+from usability.services.profiles import classes_not_reached, save_candidate
 
 PROCESSES_MAX = 32
 
@@ -133,7 +133,10 @@ class Command(BaseCommand):
                 raise CommandError(
                     f"--app: no metrics from {spec.app_name!r} in these classes and this period. Nothing was saved."
                 )
-            result["saved"] = self._save(spec, options["save"], is_for_all="all" in options["classroom"])
+            is_for_all = "all" in options["classroom"] and len(spec.classroom_ids) != 1
+            result["saved"] = self._save(spec, options["save"], is_for_all=is_for_all)
+            own = classes_not_reached(spec).order_by("pk").values_list("pk", flat=True) if is_for_all else ()
+            result["classes_not_reached"] = [str(one) for one in own]
         self.stdout.write(json.dumps(result) if options["json"] else in_words(result))
 
     def _work(self, processes: int, limit_s: float) -> None:
@@ -147,7 +150,7 @@ class Command(BaseCommand):
             raise CommandError(str(missing)) from missing
 
     def _save(self, spec: BackTestSpec, state: str, *, is_for_all: bool) -> list[str]:
-        classrooms = (None,) if is_for_all and len(spec.classroom_ids) != 1 else spec.classroom_ids
+        classrooms = (None,) if is_for_all else spec.classroom_ids
         try:
             return [
                 str(save_candidate(spec, who=None, classroom_id=one, state=state).pk) for one in classrooms
@@ -233,6 +236,11 @@ def in_words(result: dict[str, Any]) -> str:
         )
     if "saved" in result:
         lines.append(f"saved as profile {', '.join(result['saved'])}")
+    if own := result.get("classes_not_reached"):
+        lines.append(
+            "It does not apply in these classes, which have their own profile. Save it for each one:"
+        )
+        lines += [f"  --classroom {one}" for one in own]
     return "\n".join(lines)
 
 
