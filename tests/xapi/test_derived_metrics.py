@@ -361,8 +361,8 @@ def room(db: None) -> Classroom:
     return room
 
 
-def detected(room: Classroom) -> list[str]:
-    """Run a worker for 60 simulated seconds over the stored metrics, and return the types of its alerts."""
+def detected(room: Classroom, *, step_s: int = 1) -> list[str]:
+    """Run a worker for 60 simulated steps over the stored metrics, and return the types of its alerts."""
     from usability.worker.loop import Worker
 
     class Clock:
@@ -378,7 +378,7 @@ def detected(room: Classroom) -> list[str]:
     worker = Worker("w1", redis_url=None, clock=clock, monotonic_s=clock.monotonic_s, block_ms=1)
     for _ in range(60):
         worker.step()
-        clock.now += dt.timedelta(seconds=1)
+        clock.now += dt.timedelta(seconds=step_s)
     return list(TeacherDashboardAlert.objects.filter(classroom=room).values_list("alert_type", flat=True))
 
 
@@ -406,6 +406,25 @@ def test_failed_page_completions_between_wrong_answers_do_not_prevent_the_alert(
     )
 
     assert "accuracy" in detected(room)
+
+
+@pytest.mark.django_db
+def test_pupil_who_has_handed_in_a_quiz_is_not_idle(room: Classroom, store: Store) -> None:
+    """Moodle reports the completion first, and then the answers with the same timestamp."""
+    at = dt.datetime.now(tz=dt.UTC).isoformat(timespec="seconds")
+    answers = [statement(timestamp=at, result={"success": is_right}) for is_right in (True, True, False)]
+    store.put([statement(did="completed", timestamp=at, result={"success": True}), *answers])
+
+    assert detected(room, step_s=3) == []
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("after", [{}, {"did": "experienced"}, {"student": "ben"}])
+def test_completion_stays_ahead_of_what_may_have_followed_it(store: Store, after: dict[str, str]) -> None:
+    at = dt.datetime.now(tz=dt.UTC).isoformat() if after else None
+    store.put([statement(did="completed", timestamp=at), statement(timestamp=at, **after)])
+
+    assert UsabilityMetric.objects.earliest("id").metric_type == "completion"
 
 
 @pytest.mark.django_db

@@ -295,7 +295,7 @@ def _deduplicate(requests: Sequence[_Request], app_name: str) -> list[list[Arriv
 def _derive_metrics(
     new: Sequence[Arrival], clock: Clock | None, app_name: str, received_at: dt.datetime
 ) -> _DerivedMetrics:
-    items = []
+    made: list[tuple[adapter.Metric, dt.datetime | None]] = []
     left_out: Counter[str] = Counter()
     for arrival in new:
         found = adapter.metric_of(arrival.statement, app_name=app_name)
@@ -305,9 +305,27 @@ def _derive_metrics(
             # Use the parsed time, because xAPI allows more timestamp formats than metrics do.
             if arrival.given:
                 found = clock.dated(found, arrival.given) if clock else found | {"timestamp": arrival.given}
-            items.append(found)
+            goes_before = bool(made) and _belongs_before(found, arrival.given, *made[-1])
+            made.insert(len(made) - goes_before, (found, arrival.given))
+    items = [metric for metric, _ in made]
     return _DerivedMetrics(
         validate_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out
+    )
+
+
+def _belongs_before(
+    metric: adapter.Metric, given: dt.datetime | None, last: adapter.Metric, last_given: dt.datetime | None
+) -> bool:
+    """Return whether `metric` is an answer that was handed in with the completion `last`.
+
+    Moodle reports a quiz's completion ahead of its answers. In that order, a wrong last answer would leave the
+    student idle at an open item.
+    """
+    return (
+        (metric["metric_type"], last["metric_type"]) == ("answer", "completion")
+        and metric["student_id"] == last["student_id"]
+        and given is not None
+        and given == last_given
     )
 
 
