@@ -451,6 +451,18 @@ def test_wrong_answers_in_caliper_events_alert_the_teacher(room: Classroom, key:
 
 
 @pytest.mark.django_db
+def test_marking_yesterdays_work_raises_no_alert(room: Classroom, key: Callable[..., str]) -> None:
+    now = dt.datetime.now(tz=dt.UTC)
+    work = attempt(endedAtTime=(now - dt.timedelta(days=1)).isoformat())
+    events = [
+        graded(object=work, eventTime=(now - dt.timedelta(seconds=s)).isoformat()) for s in (30, 20, 10)
+    ]
+
+    assert posted("caliper", envelope(*events), key()).json()["accepted"] == 3
+    assert detected(room, step_s=3) == []
+
+
+@pytest.mark.django_db
 def test_help_request_statement_creates_a_help_request_and_an_alert(room: Classroom, store: Store) -> None:
     store.put(statement(did="requested-help", result=None))
 
@@ -548,6 +560,16 @@ def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attem
 
     assert isinstance(made, dict)
     assert (made["metadata"]["skill"], made["metadata"]["duration_ms"]) == ("maths.example/halves", 42_500)
+
+
+@pytest.mark.parametrize(("graded_at", "late"), [("12:10:00", None), ("12:10:01", True)])
+def test_grade_is_late_by_the_sensors_own_clock(graded_at: str, late: bool | None) -> None:
+    event = graded(object=attempt(endedAtTime="2026-03-01T12:00:00Z"), eventTime=f"2026-03-01T{graded_at}Z")
+
+    (made,) = caliper.translate_events([event], app_name="maths", skew=dt.timedelta(hours=1))
+
+    assert isinstance(made, dict)
+    assert made["metadata"].get("late") is late
 
 
 def test_attempt_without_an_end_has_the_duration_that_it_states() -> None:

@@ -25,6 +25,8 @@ TYPE_PREFIX = "http://purl.imsglobal.org/caliper/"
 """An anonymous entity has the IRI of its type as its id, so all anonymous people share one."""
 PROPERTY_BYTES = 1_024
 """The largest property of an entity that is read by reference. Thousands of events can refer to one entity."""
+GRADED_LATE_AFTER = dt.timedelta(minutes=10)
+"""A grade this long after the end of its attempt says nothing about what the student is doing now."""
 
 _WHOLES = ("Assessment", "AssignableDigitalResource")  # their grade is a total, not an answer
 # The properties that lead to entities of interest, and those of the entities that translation reads.
@@ -238,6 +240,9 @@ def _translate_grade(event: _Event) -> Metric | LeftOut:
         return LeftOut("no_item", "object.assignable is not an AssessmentItem")
     is_right = given >= most
     metadata = {"correct": is_right} | _attempt_metadata(attempt, item)
+    with suppress(InvalidValue):
+        if moment(event.raw["eventTime"], ()) - moment(attempt.get("endedAtTime"), ()) > GRADED_LATE_AFTER:
+            metadata["late"] = True
     return event.metric("answer", float(is_right), _id(assignable), learner, **metadata)
 
 
