@@ -472,6 +472,35 @@ def test_huge_or_non_finite_value_is_rejected_as_bad_value(value: float) -> None
     assert [rejection.reason for rejection in judged([good(metric_value=value)]).rejected] == ["bad_value"]
 
 
+@pytest.mark.parametrize(
+    ("fields", "place", "msg"),
+    [
+        ({"metric_type": "answer", "metric_value": -1}, ("metric_value",), "1 (right) or 0 (wrong)"),
+        ({"metric_value": -1e16}, ("metric_value",), "from -1e+15"),
+        ({"metric_type": "rating"}, ("metric_type",), "usability/ratings"),
+        ({"timestamp": None, "metadata": {"age_ms": 1.8e12}}, ("metadata", "age_ms"), "7 days"),
+    ],
+)
+def test_rejection_says_what_would_be_accepted(
+    fields: dict[str, Any], place: tuple[str, ...], msg: str
+) -> None:
+    (rejection,) = judged(good(**fields)).rejected
+
+    assert rejection.loc == ("body", *place)
+    assert msg in rejection.msg
+
+
+@pytest.mark.parametrize(("offset", "msg"), [(-1, "after sent_at"), (8, "before sent_at")])
+def test_current_timestamp_that_sent_at_moves_out_of_range_blames_sent_at(offset: int, msg: str) -> None:
+    sent_at = NOW + dt.timedelta(days=offset)
+
+    (rejection,) = judged(
+        {"sent_at": sent_at.isoformat(), "metrics": [good(timestamp=NOW.isoformat())]}
+    ).rejected
+
+    assert msg in rejection.msg
+
+
 def test_value_count_limit_applies_to_ndjson_lines_with_duplicate_keys() -> None:
     line = b'{"metadata":[' + b"[]," * 60_000 + b'1],"metadata":null,' + GOOD[1:] + b"\n"
 

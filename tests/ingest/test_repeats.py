@@ -60,6 +60,8 @@ async def test_replay_of_a_mixed_batch_keeps_its_first_rejections_after_rules_ch
         metric(metric_type="drag", metadata={"item": "not an id"}),
         metric(metric_type="help_request", metric_value=1, timestamp=from_now(minutes=10)),
         metric(timestamp=from_now(days=-8)),
+        metric(timestamp=None, metadata={"age_ms": 1.8e12}),
+        metric(metric_type="rating"),
         metric(secret="x"),
     ]
     body = {"batch_id": batch_id, "metrics": metrics}

@@ -819,6 +819,18 @@ def test_late_ranking_keeps_its_event_time_and_out_of_range_ones_are_rejected(
 
 
 @pytest.mark.django_db
+@pytest.mark.parametrize("days", [8, -1])
+def test_event_out_of_range_is_rejected_in_calipers_own_terms(key: Callable[..., str], days: int) -> None:
+    rating = ranked_ago(3, days=days)
+
+    answer = posted("caliper", envelope(rating, graded(eventTime=rating["eventTime"])), key()).json()
+
+    of_rating, of_grade = (entry["msg"] for entry in answer["rejected"])
+    assert of_rating == of_grade
+    assert re.fullmatch("eventTime .* sendTime", of_grade)
+
+
+@pytest.mark.django_db
 def test_latest_ranking_of_a_session_wins_regardless_of_envelope_order(
     key: Callable[..., str],
 ) -> None:

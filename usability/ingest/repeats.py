@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from usability.ingest.decode import (
+    AGE_TOO_HIGH,
     BATCH_LIMIT,
     TOO_NEW,
     TOO_OLD,
@@ -25,13 +26,13 @@ from usability.models import HelpRequest, IngestBatch
 # These codes are stored, so they must not be renumbered.
 _ACCEPTED = 0
 _ALWAYS_REJECTED = 1
-_CHANGEABLE = {2: UNKNOWN_TYPE, 3: TOO_OLD, 4: TOO_NEW}
+_CHANGEABLE = {2: UNKNOWN_TYPE, 3: TOO_OLD, 4: TOO_NEW, 5: AGE_TOO_HIGH}
 _CORRECTED_SINCE: Violation = (
     (),
     "rejected when this batch_id was first sent; send the corrected metric under a new batch_id",
     "corrected_since",
 )
-_CODES = {reason: code for code, (_, _, reason) in _CHANGEABLE.items()}
+_CODES = {msg: code for code, (_, msg, _) in _CHANGEABLE.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,13 +75,13 @@ def codes_of(rejected: list[Rejection]) -> bytes | None:
         return None
     codes = bytearray(max(rejection.index for rejection in rejected) + 1)
     for rejection in rejected:
-        codes[rejection.index] = _CODES.get(rejection.reason, _ALWAYS_REJECTED)
+        codes[rejection.index] = _CODES.get(rejection.msg, _ALWAYS_REJECTED)
     return bytes(codes)
 
 
 def may_have_passed(rejected: list[Rejection]) -> bool:
     """Return whether an earlier validation might have accepted one of these metrics."""
-    return any(one.reason in _CODES for one in rejected)
+    return any(one.msg in _CODES for one in rejected)
 
 
 def first_delivery(key: tuple[str, str], current: Outcome) -> Delivery | None:
@@ -104,9 +105,7 @@ def _corrected(current: Outcome, stored_codes: bytes) -> Outcome:
     # A batch id may be reused with a shorter body.
     codes = stored_codes[:size].ljust(size, bytes([_ACCEPTED]))
     by_index = {
-        one.index: one
-        for one in current.rejected
-        if one.reason not in _CODES or codes[one.index] != _ACCEPTED
+        one.index: one for one in current.rejected if one.msg not in _CODES or codes[one.index] != _ACCEPTED
     }
     for index, code in enumerate(codes):
         if code in _CHANGEABLE or (code == _ALWAYS_REJECTED and index not in by_index):

@@ -24,6 +24,11 @@ from usability.services.ratings import record_ratings
 if TYPE_CHECKING:
     import datetime as dt
 
+_UNTIMELY = {
+    "too_old": f"eventTime is more than {TIMESTAMP_BEFORE_RECEIPT.days} days before sendTime",
+    "too_new": f"eventTime is more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes after sendTime",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class _Envelope:
@@ -124,16 +129,13 @@ def _split_events(
 def _time_rejection(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
     """Return the rejection for a rating whose time is outside the bounds for metrics, else None."""
     if at < received_at - TIMESTAMP_BEFORE_RECEIPT:
-        return LeftOut("too_old", f"eventTime is more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past")
+        return LeftOut("too_old", _UNTIMELY["too_old"])
     if at > received_at + TIMESTAMP_AFTER_RECEIPT:
-        return LeftOut(
-            "too_new", f"eventTime is more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes in the future"
-        )
+        return LeftOut("too_new", _UNTIMELY["too_new"])
     return None
 
 
 def _relocate_to_event(rejection: Rejection, index: int) -> Rejection:
     """Return a metric's rejection with its location changed to the event that the metric came from."""
-    return Rejection(
-        index, ("body", "data", index), f"{rejection.loc[-1]}: {rejection.msg}", rejection.reason
-    )
+    msg = _UNTIMELY.get(rejection.reason, f"{rejection.loc[-1]}: {rejection.msg}")
+    return Rejection(index, ("body", "data", index), msg, rejection.reason)

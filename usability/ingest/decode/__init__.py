@@ -31,6 +31,7 @@ from usability.ingest.decode.shapes import (
     TooManyItems,
 )
 from usability.ingest.decode.validation import (
+    AGE_TOO_HIGH,
     TOO_NEW,
     TOO_OLD,
     UNKNOWN_TYPE,
@@ -41,6 +42,7 @@ from usability.ingest.decode.validation import (
 )
 
 __all__ = [
+    "AGE_TOO_HIGH",
     "APP_NAME_LIMIT",
     "BATCH_ID_LIMIT",
     "BATCH_LIMIT",

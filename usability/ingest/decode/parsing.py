@@ -252,9 +252,8 @@ def _rejection_of(index: int, place: Place, error: Exception, item: Any = None) 
     if missing := _MISSING.match(msg):
         return Rejection(index, (*loc, missing[1]), "required", "missing", app_name)
     if inner == ("metric_value",) and msg.startswith(("Expected `float` <=", "Expected `float` >=")):
-        return Rejection(
-            index, loc, f"expected a finite number, at most {NUMBER_LIMIT:g}", "bad_value", app_name
-        )
+        msg = f"no type accepts a value outside the range from -{NUMBER_LIMIT:g} to {NUMBER_LIMIT:g}"
+        return Rejection(index, loc, msg, "bad_value", app_name)
     reason = "not_json" if msg == "not valid UTF-8" else "wrong_type"
     return Rejection(index, loc, msg.replace("`", ""), reason, app_name)
 

@@ -116,7 +116,7 @@ def _validate_each(
     kept_at: list[int] = []
     part = slice(begin, begin + len(at))
     for index, metric, at_us in zip(batch.indexes[part], batch.metrics[part], at, strict=True):
-        violation = _field_violation(metric, rules) or _time_violation(at_us, bounds_us)
+        violation = _field_violation(metric, rules) or _time_violation(metric, at_us, bounds_us)
         if violation is None:
             kept.append(metric)
             sittings.append(cache.remember(metric))
@@ -247,13 +247,24 @@ UNKNOWN_TYPE: Violation = (
 )
 TOO_OLD: Violation = (
     ("timestamp",),
-    f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past",
+    f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days before sent_at or, without that, the time of receipt",
+    "too_old",
+)
+AGE_TOO_HIGH: Violation = (
+    ("metadata", "age_ms"),
+    f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days; expected the milliseconds since it happened",
     "too_old",
 )
 TOO_NEW: Violation = (
     ("timestamp",),
-    f"more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes in the future; check the clock or send sent_at",
+    f"more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes after sent_at or, without that, the time of receipt",
     "too_new",
+)
+# No app can register this type.
+_RATING: Violation = (
+    ("metric_type",),
+    "not a metric type; send ratings to usability/ratings",
+    "unknown_type",
 )
 
 
@@ -280,15 +291,15 @@ def _field_violation(metric: Metric, rules: Rules) -> Violation | None:
 def _value_violation(metric: Metric, rules: Rules) -> Violation | None:
     value = metric.metric_value
     if metric.metric_type in METRIC_TYPES:
-        if value < 0:
-            return ("metric_value",), f"expected a number from 0 to {NUMBER_LIMIT:g}", "bad_value"
         if metric.metric_type == "answer" and value not in RIGHT_OR_WRONG:
             return ("metric_value",), "expected 1 (right) or 0 (wrong)", "bad_value"
+        if value < 0:
+            return ("metric_value",), f"expected a number from 0 to {NUMBER_LIMIT:g}", "bad_value"
         return None
     if not is_id(metric.metric_type, TYPE_LIMIT) or metric.metric_type not in rules.own_types(
         metric.app_name
     ):
-        return UNKNOWN_TYPE
+        return _RATING if metric.metric_type == "rating" else UNKNOWN_TYPE
     return None
 
 
@@ -302,9 +313,9 @@ def _metadata_violation(metadata: Metadata) -> Violation | None:
     return None
 
 
-def _time_violation(at_us: int, bounds_us: _Bounds) -> Violation | None:
+def _time_violation(metric: Metric, at_us: int, bounds_us: _Bounds) -> Violation | None:
     if at_us < bounds_us.oldest:
-        return TOO_OLD
+        return AGE_TOO_HIGH if metric.timestamp is None else TOO_OLD
     if at_us > bounds_us.newest:
         return TOO_NEW
     return None
