@@ -30,7 +30,10 @@ DEFAULT_SPAN = "day"
 # For each rejection reason, what it means and how the app's developer can fix it.
 ADVICE = {
     "bad_body": "A whole request was refused, and counts once: it is not JSON, or not a metric, list or envelope.",
-    "bad_id": "An id is too long, or contains a space or another forbidden character. Send ids, never text.",
+    "bad_id": (
+        "An id is empty or too long, or contains a space or another forbidden character, or sdk is not a version. "
+        "Send ids, never text."
+    ),
     "bad_value": "metric_value is not a number in the range for its type. An answer must be 1 or 0.",
     "foreign_app": (
         "The app_name is not the app that the key or token belongs to. Check its spelling and case. "
@@ -39,12 +42,18 @@ ADVICE = {
     "missing": "A required field is missing: student_id, app_name, metric_type or metric_value.",
     "not_json": "A metric, or a line of NDJSON, is not valid JSON in UTF-8.",
     "too_many_metrics": "A whole request was refused, and counts once. Send at most 5,000 metrics in a batch.",
-    "too_new": "The time is more than 5 minutes in the future. Send age_ms, or sent_at beside the times.",
+    "too_new": (
+        "The time is more than 5 minutes in the future. Check the sender's clock, and that sent_at or Caliper's "
+        "sendTime is the time of sending."
+    ),
     "too_old": "The time is more than 7 days in the past. Use replay_metrics --import for old records.",
     "unknown_key": "The API does not know a field or a metadata key. No field accepts free text.",
     "unknown_type": "The metric type is neither built in nor registered for this app under Apps.",
     "wrong_content_type": "A whole request was refused, and counts once. Send it as application/json or NDJSON.",
-    "wrong_type": "A value has the wrong type, such as a string where a number is expected.",
+    "wrong_type": (
+        "A value has the wrong type or form, such as a string where a number is expected, a timestamp without a "
+        "UTC offset, or a negative number in the metadata."
+    ),
 }
 NO_METRIC = "An xAPI statement or Caliper event produced no metric. docs/xapi.md lists those that do."
 

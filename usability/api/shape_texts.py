@@ -7,14 +7,17 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "metrics": "The number of metrics accepted.",
             "rejected": (
                 "The number of rejected metrics, by reason. `bad_body`, `too_many_metrics` and `wrong_content_type` "
-                "count whole requests, of a key or token that belongs to the app. `foreign_app` counts a metric "
-                "again each time it is sent."
+                "count whole requests to `usability/metrics`, of a key or token that belongs to the app. "
+                "`foreign_app` counts a metric again each time it is sent."
             ),
             "dead_clicks": "Clicks that had no effect, as `[item, count]` for the top 20 items.",
             "rage_clicks": "Bursts of rapid clicks, as `[item, count]` for the top 20 items.",
             "error_clicks": "Clicks followed by a script error, as `[item, count]` for the top 20 items.",
             "late_share": "The share of accepted metrics that arrived over a minute late. Null without metrics.",
-            "sdk_versions": "The number of metrics by SDK version, for the 50 most common.",
+            "sdk_versions": (
+                "The number of metrics that name each SDK version, for the 50 most common. gaia.js names its "
+                "version once per batch."
+            ),
         },
     ),
     "Bucket": (
