@@ -465,6 +465,25 @@ def test_idle_is_silent_after_a_completion_right_answer_or_blur(metric_type, val
     assert signals_of(IDLE, Pupil().does(5, "keypress").does(10, metric_type, value), until_s=1000) == []
 
 
+@pytest.mark.parametrize(
+    ("then", "is_idle"),
+    [
+        ([(10, "answer")], False),
+        ([(13, "answer"), (16, "answer")], False),
+        ([(13.1, "answer")], True),
+        ([(11, "answer"), (20, "answer")], True),
+        ([(11, "click"), (12, "answer")], True),
+    ],
+    ids=["with it", "one after another", "too late", "then a new item", "after a click"],
+)
+def test_wrong_answers_right_after_a_completion_are_its_grades_and_open_no_item(then, is_idle):
+    pupil = Pupil().does(10, "completion")
+    for at_s, metric_type in then:
+        pupil.does(at_s, metric_type, 0 if metric_type == "answer" else 1)
+
+    assert bool(signals_of(IDLE, pupil, until_s=200)) is is_idle
+
+
 @pytest.mark.parametrize("detector", [IDLE, HESITATION], ids=lambda detector: detector.name)
 def test_correct_flag_on_a_metric_that_is_no_answer_leaves_the_item_open(detector):
     pupil = Pupil().does(10, "click", correct=True).does(200, "keypress")

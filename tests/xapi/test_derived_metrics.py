@@ -409,10 +409,10 @@ def test_failed_page_completions_between_wrong_answers_do_not_prevent_the_alert(
 
 
 @pytest.mark.django_db
-def test_pupil_who_has_handed_in_a_quiz_is_not_idle(room: Classroom, store: Store) -> None:
+def test_pupil_who_has_passed_a_quiz_that_ends_in_wrong_answers_raises_no_alert(room: Classroom, store: Store) -> None:
     """Moodle reports the completion first, and then the answers with the same timestamp."""
     at = dt.datetime.now(tz=dt.UTC).isoformat(timespec="seconds")
-    answers = [statement(timestamp=at, result={"success": is_right}) for is_right in (True, True, False)]
+    answers = [statement(timestamp=at, result={"success": mark == "+"}) for mark in "+++++++---"]
     store.put([statement(did="completed", timestamp=at, result={"success": True}), *answers])
 
     assert detected(room, step_s=3) == []
@@ -448,6 +448,26 @@ def test_wrong_answers_in_caliper_events_alert_the_teacher(room: Classroom, key:
 
     assert posted("caliper", envelope(*events), key()).json()["accepted"] == 6
     assert "accuracy" in detected(room)
+
+
+@pytest.mark.django_db
+def test_pupil_whose_quiz_is_graded_after_its_submission_is_not_idle(
+    room: Classroom, key: Callable[..., str]
+) -> None:
+    submitted_at = dt.datetime.now(tz=dt.UTC) - dt.timedelta(seconds=1)
+    submitted = graded(
+        type="AssessmentEvent",
+        action="Submitted",
+        actor=attempt()["assignee"],
+        object={"id": "https://maths.example/halves", "type": "Assessment"},
+        generated=None,
+        eventTime=submitted_at.isoformat(),
+    )
+
+    for event in (submitted, graded()):
+        assert posted("caliper", envelope(event), key()).json()["accepted"] == 1
+
+    assert detected(room, step_s=3) == []
 
 
 @pytest.mark.django_db

@@ -318,8 +318,8 @@ def _belongs_before(
 ) -> bool:
     """Return whether `metric` is an answer that was handed in with the completion `last`.
 
-    Moodle reports a quiz's completion ahead of its answers. In that order, a wrong last answer would leave the
-    student idle at an open item.
+    Moodle reports a quiz's completion ahead of its answers. In that order, passing the quiz would not end a
+    run of wrong answers at its end.
     """
     return (
         (metric["metric_type"], last["metric_type"]) == ("answer", "completion")

@@ -1,10 +1,10 @@
 """idle: an item is open and in the foreground, and nothing is typed or tapped.
 
 Rule: measures the time since the last activity, while the app has the focus and an item is open. A completion
-or a right answer closes the item, and any other activity opens it. The signal is raised as weak at `warn_s`
-(120 s). It is strong at `strong_s` (300 s), or from the start if the last activity was a wrong answer. Any
-activity, a completion or losing the focus clears it. The dashboard's seat shows "idle" after 20 s, without a
-signal.
+or a right answer closes the item, and any other activity opens it, except for the grades of what was completed.
+The signal is raised as weak at `warn_s` (120 s). It is strong at `strong_s` (300 s), or from the start if the last
+activity was a wrong answer. Any activity, a completion or losing the focus clears it. The dashboard's seat shows
+"idle" after 20 s, without a signal.
 Source: the tiers of 20 s, 2 min and 5 min of Lumilo's idle detector (Holstein, McLaren, Aleven 2018). The
 weight is low because idleness alone does not mean struggle: in our measurement, the share of idle time did
 not predict grades (AUC 0.45). A student writing a text stops for two minutes twice an hour, and for five
@@ -21,6 +21,10 @@ from usability.detection.kinds import ANSWER, BLUR, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
+
+# Answers that follow a completion, each within this time of the last, are its grades. Caliper reports a quiz in
+# that order, and nobody reads and answers a new item so quickly.
+GRADED_WITHIN_MS = 3_000
 
 
 class IdleParams(Params, frozen=True, kw_only=True):
@@ -40,11 +44,12 @@ class IdleState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_open: bool = False
     is_after_wrong: bool = False
     said_ms: int = 0  # when it was last signalled, or 0 if not raised
+    is_handed_in: bool = False  # whether the last activity was a completion or one of its grades
 
 
 class Idle(Detector[IdleState, IdleParams]):
     name = "idle"
-    version = 5
+    version = 6
     family = SignalFamily.PAUSE
     listens = ACTIVITY | {BLUR}
     State = IdleState
@@ -56,7 +61,10 @@ class Idle(Detector[IdleState, IdleParams]):
         kind = observation.metric_type
         if observation.at_ms < state.last_ms or (kind != BLUR and not is_activity(observation)):
             return state, NOTHING
-        is_done = kind == COMPLETION or (kind == ANSWER and observation.correct is True)
+        is_handed_in = kind == COMPLETION or (
+            kind == ANSWER and state.is_handed_in and observation.at_ms - state.last_ms <= GRADED_WITHIN_MS
+        )
+        is_done = is_handed_in or (kind == ANSWER and observation.correct is True)
         after = IdleState(
             last_ms=observation.at_ms,
             last_id=observation.id,
@@ -64,6 +72,7 @@ class Idle(Detector[IdleState, IdleParams]):
             skill=observation.skill or state.skill,
             is_open=not is_done and kind != BLUR,
             is_after_wrong=kind == ANSWER and not observation.correct,
+            is_handed_in=is_handed_in,
         )
         return after, (self.cleared(observation.at_ms),) if state.said_ms else NOTHING
 
