@@ -106,7 +106,11 @@ SANDBOX_ADVICE = (
 
 
 class AgentError(Exception):
-    """An error that ends a command; `code` is the exit status."""
+    """An error that ends a command; `code` is the exit status.
+
+    `may_be_repeat` is set on the rejection of a retry without an Idempotency-Key, if an earlier attempt may
+    have taken effect.
+    """
 
     def __init__(self, code: int, detail: str, *, slug: str = "", status: int = 0, body: Any = None) -> None:
         super().__init__(detail)
@@ -114,6 +118,7 @@ class AgentError(Exception):
         self.slug = slug
         self.status = status
         self.body = body
+        self.may_be_repeat = False
 
     def as_json(self) -> dict[str, Any]:
         """Return the error as --json prints it."""
@@ -298,6 +303,7 @@ class Client:
                     continue
                 problem = _error_of(status, answer)
                 if not self._is_worth_retrying(problem, unexpected_at):
+                    problem.may_be_repeat = is_in_doubt and "Idempotency-Key" not in headers
                     raise problem
             is_in_doubt |= not (400 <= problem.status < 500 or str(problem).startswith(NOTHING_CHANGED))
             pause_s = backoff.next_pause_s(retry_after_s)
@@ -1891,8 +1897,8 @@ class HeldLock:
             self._client("POST", f"{self._path}/release", self._holder_fields(), stop=is_over)
         except AgentError as error:
             # A lock that expired only while the release was being retried was not lost: the command had
-            # already ended.
-            if has_run_out or (error.code == STALE and self._left_s() > 0):
+            # already ended. Nor was one that an earlier attempt released, whose response was lost.
+            if has_run_out or (error.code == STALE and self._left_s() > 0 and not error.may_be_repeat):
                 self.is_lost.set()
             if error.code != STALE:
                 return error

@@ -5,7 +5,9 @@ from contextlib import closing, suppress
 
 import pytest
 
-from coordination.agent.gaia_agent import AgentError, Client
+from coordination import services
+from coordination.access import Caller as Operator
+from coordination.agent.gaia_agent import AgentError, Client, HeldLock
 from tests.agent.server import Agent
 from tests.agent.test_mcp import claimed_task, converse, over_stdio, registered, send
 from tests.api.live import Caller, Web
@@ -31,6 +33,25 @@ def test_commands_take_turns_under_a_lock(site, cut_off, name, tmp_path):
 
     assert [turn.returncode for turn in turns] == [0, 0], turns
     assert int(turns[0].stdout) < int(turns[1].stdout)
+
+
+@pytest.mark.parametrize("is_forced", [False, True], ids=["response is lost", "lock is lost"])
+def test_release_tells_a_lost_response_from_a_lost_lock(site, cut_off, name, monkeypatch, is_forced):
+    client, key = Client(cut_off.url, site.secrets["agent"], retry_s=60, log=lambda *_, **__: None), name("k")
+    lock, send_once = HeldLock(client, key, "ann", 600.0), client._send_once
+    lock.acquire(0.0)
+    if is_forced:
+        services.force_release_lock(key, "stuck", by=Operator(actor="user:admin", owner=""))
+
+    def lose_success(*request):
+        if (answer := send_once(*request))[0] == 200:
+            raise ConnectionResetError
+        return answer
+
+    monkeypatch.setattr(client, "_send_once", lose_success)
+
+    assert lock.release() is None
+    assert lock.is_lost.is_set() is is_forced
 
 
 @pytest.mark.parametrize(("verb", "expected"), [("release", [True, False]), ("acquire", [True])])

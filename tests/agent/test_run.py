@@ -1689,6 +1689,12 @@ def test_stale_token_at_release_means_the_lock_was_lost(server, agent, answer, s
     assert agent("lock", "k", "--", "true").returncode == status
 
 
+def test_stale_token_at_a_retry_with_the_same_idempotency_key_means_the_lock_was_lost(server, agent):
+    server.on("POST locks/k/acquire", HELD).on("POST locks/k/release", LOST_ANSWER, STALE)
+
+    assert agent("lock", "k", "--", "true").returncode == gaia_agent.STALE
+
+
 def test_lock_that_could_not_be_released_is_reported(server, agent):
     server.on("POST locks/k/acquire", HELD)
     server.on("POST locks/k/release", problem(503, "no-leader", Retry_After="600"))
