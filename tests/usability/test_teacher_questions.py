@@ -422,6 +422,18 @@ def test_student_page_shows_all_records_of_the_time_range(room, alice, raised, l
     assert page.last_seen is not None
 
 
+def test_help_and_rating_on_the_boundary_are_only_in_the_later_period(room, alice, raised, now):
+    at = now - 10 * MINUTE
+    services.record_intervention(raised().pk, who=alice, kind="explained", now=at)
+    services.record_rating(student_id="p1", app_name=APP, session_id="s", rating=2, now=at)
+
+    pages = [
+        selectors.student_page("p1", who=alice, since=one, until=one + MINUTE) for one in (at - MINUTE, at)
+    ]
+
+    assert [(len(page.interventions), len(page.ratings)) for page in pages] == [(0, 0), (1, 1)]
+
+
 def test_student_page_keeps_the_newest_episodes_at_the_row_limit(room, alice, now, monkeypatch):
     monkeypatch.setattr("usability.selectors.students.ROWS_LIMIT", 2)
     for ago in (90, 30, 20, 10):

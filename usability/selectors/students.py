@@ -202,7 +202,7 @@ def interventions_of(
     """Return the interventions for the student in the time range, newest first."""
     rows = (
         access.visible_interventions(who)
-        .filter(alert__student_id=student_id, at__gte=since, at__lte=until)
+        .filter(alert__student_id=student_id, at__gte=since, at__lt=until)
         .select_related("teacher")
         .order_by("-at", "-id")
     )
@@ -254,7 +254,7 @@ def ratings_of(
     rows = (
         access.visible_ratings(who)
         .for_student(student_id)
-        .filter(created_at__gte=since, created_at__lte=until)
+        .filter(created_at__gte=since, created_at__lt=until)
     )
     if app_name is not None:
         rows = rows.filter(app_name=app_name)
