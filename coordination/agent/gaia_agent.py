@@ -2785,7 +2785,7 @@ class Printer:
         else:
             message = str(error)
             if error.slug == "lease-expired":
-                message += " Its tasks return to the queue. Run `gaia-agent register` to get a new lease."
+                message += " Its claims have ended. Run `gaia-agent register` to get a new lease."
             self._write(sys.stderr, inert(f"gaia-agent: {message}"))
 
     def _write(self, stream: Any, line: str) -> None:

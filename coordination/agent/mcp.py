@@ -226,7 +226,7 @@ async def register_session(
     """Start a session, which you need in order to claim tasks, and get its lease_token.
 
     The session expires 15 minutes after your last call to register_session, claim_tasks or report_progress.
-    Its tasks then return to the queue and its locks are released.
+    Its tasks then return to the queue, or fail if they have no retries left, and its locks are released.
     """
     body = {
         "session_name": session_name,
@@ -338,7 +338,7 @@ async def fail_task(
 
 
 async def leave(session_name: SessionName, lease_token: LeaseToken) -> Answer:
-    """End your session. Your unfinished tasks return to the queue at once, and your locks are released."""
+    """End your session. Your unfinished tasks are handed back at once, and your locks are released."""
     return await _call("DELETE", f"sessions/{session_name}", {"lease_token": lease_token})
 
 

@@ -468,7 +468,8 @@ class Session(OneSession):
         summary="Deregister a session",
         about=(
             "Signs the session off. Its tasks return to the queue at once, and locks whose `owner_id` "
-            "is its name are released. A task's first three hand-backs do not use up a retry.\n\n"
+            "is its name are released. A task's first three hand-backs do not use up a retry. A later "
+            "one does, and fails the task instead if it has none left.\n\n"
             "You can send a JSON body with a `reason` and the `lease_token`. Without the token, the "
             "request ends whichever lease the name has now, even if another agent has taken the name "
             "over."

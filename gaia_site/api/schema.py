@@ -62,7 +62,8 @@ header as `min_index`.
 NOUNS = {
     "sessions": (
         "A session is one running agent. It registers to get a lease, keeps the lease alive with "
-        "heartbeats, and deregisters when it stops. If the lease expires, its tasks return to the queue."
+        "heartbeats, and deregisters when it stops. If the lease expires, each of its tasks returns to the "
+        "queue and uses up a retry, or fails if it has none left."
     ),
     "tasks": (
         "A task is a unit of work. A producer enqueues it, and a session claims it, then completes or "

@@ -601,7 +601,7 @@ def test_expired_lease_error_advises_registering_again(server, agent):
     server.with_tasks().on("POST tasks/claim", problem(409, "lease-expired"))
     agent.register()
 
-    assert "Its tasks return to the queue. Run `gaia-agent register`" in agent("claim").stderr
+    assert "Its claims have ended. Run `gaia-agent register`" in agent("claim").stderr
 
 
 @pytest.mark.parametrize(
