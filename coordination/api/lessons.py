@@ -153,7 +153,9 @@ class ProgressSerializer(serializers.Serializer):
     tasks_total = serializers.IntegerField(help_text=ABOUT_TOTAL)
     tasks_completed = serializers.IntegerField()
     tasks_failed = serializers.IntegerField()
-    tasks_pending = serializers.IntegerField()
+    tasks_pending = serializers.IntegerField(
+        help_text="Unlike `tasks_total` and the lesson's status, this counts tasks that still wait to be queued."
+    )
     tasks_running = serializers.IntegerField(
         help_text="The number of tasks that are `assigned` or `in_progress`."
     )

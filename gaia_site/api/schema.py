@@ -128,7 +128,10 @@ ENUMS = {
         "`pause` and `drain`: stop claiming tasks. `resume`: claim tasks again. `cancel_task`: stop "
         "working on `task_id`. `assigned`: a task was pushed to the session."
     ),
-    "LessonStatus": "A lesson is `completed` once none of its tasks is left to do, even if some failed.",
+    "LessonStatus": (
+        "A lesson is `completed` while all the tasks in `tasks_total` have completed or failed, unless it is "
+        "`archived`. It is not if it has no tasks, or only cancelled ones. A new or retried task reopens it."
+    ),
     "OnDependencyFailureEnum": (
         "What happens if a dependency fails or is cancelled: `fail` fails the task too, and `release` "
         "stops it waiting for that dependency."
