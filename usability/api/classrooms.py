@@ -183,8 +183,8 @@ class ClassroomStruggling(ClassroomEndpoint):
         tag=TAG,
         summary="List struggling pupils",
         about=(
-            "Returns the pupils of a class who have an open alert, once per app: the most severe "
-            "first, then the longest-lasting. The list is always a single page."
+            "Returns the pupils of a class who have an open alert other than `recovered`, once per app: the "
+            "most severe first, then the longest-lasting. The list is always a single page."
         ),
         answers={200: page_of(StrugglingSerializer)},
         parameters=[

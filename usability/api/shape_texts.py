@@ -42,7 +42,10 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
                 "helped or asking for help."
             ),
             "asked_for_help": "The number of pupils with a help request that no teacher is on the way to.",
-            "active": "The number of pupils who sent a metric in the last five minutes.",
+            "active": (
+                "The number of pupils who sent a metric in the last five minutes, unless their latest one "
+                "counts in another class."
+            ),
             "has_data": "False if no pupil has sent a metric in the last hour.",
             "last_metric_at": "When the latest metric was received. Null if there was none in the last hour.",
             "pause": "Set while interruptions are paused.",
@@ -54,7 +57,9 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "app_name": "The app that you asked for, or null for all.",
             "total_students": "The number of pupils enrolled now.",
             "active_students": "The number of pupils who sent a metric in the period.",
-            "struggling_student_count": "The number of pupils with an open alert now, whatever the period.",
+            "struggling_student_count": (
+                "The number of pupils with an open alert now, other than `recovered`, whatever the period."
+            ),
             "counts": (
                 "Totals by metric type. Each `answer`, `hint`, `rating`, `completion`, `focus`, `blur` and "
                 "`navigation` counts once. The values of other types are summed."
@@ -242,7 +247,10 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "interrupts": "True if the alert interrupts the teacher, false if it only appears in the list.",
             "helpers": "The names of the teachers who are on their way.",
             "helper_id": "The user id of the teacher who is on their way.",
-            "undo_until": "When the ten seconds for undoing the last action end.",
+            "undo_until": (
+                "Ten seconds after the latest of the alert's first acknowledgement, `helping_since` and "
+                "`closed_at`, or null. Other actions, such as a snooze, can be undone but do not change it."
+            ),
             "event_id": "The frustration event behind the alert, or null.",
             "strip": "The pupil's recent activity.",
         },
@@ -278,7 +286,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
                 "When the pupil's latest metric was received. Null if there was none in the last "
                 "seven days or since `since`."
             ),
-            "late_count": "The number of metrics marked `late` in the period.",
+            "late_count": "The number of metrics marked `late` in `buckets`.",
         },
     ),
     "StudentWhy": (
@@ -298,7 +306,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "snoozed": "Pupils whose signals are all snoozed.",
             "working": "Active pupils without a signal.",
             "away": "Pupils whose app has not been in front for over 30 seconds.",
-            "silent": "Pupils with no data for five minutes.",
+            "silent": "Pupils with no data for five minutes, or whose latest metric counts in another class.",
         },
     ),
     "Why": (
@@ -338,7 +346,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         {
             "state": "`working`, `away` (the app is not in front) or `silent` (no data for five minutes).",
             "last_seen": (
-                "When the pupil's latest metric was received. Null if there was none in the last hour."
+                "When the pupil's latest metric was received. Null if there was none in the last hour, or if "
+                "it counts in another class."
             ),
             "last_helped": "When help was last recorded for the pupil in this class, or null.",
         },

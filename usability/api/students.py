@@ -204,8 +204,8 @@ class StudentTimeline(StudentEndpoint):
         summary="Retrieve a pupil's timeline",
         about=(
             "Returns the pupil's activity in time buckets, with their episodes, interventions and "
-            "ratings between `since` and `until`. `metric_type` filters only the buckets. Without "
-            "`bucket_s`, a length is chosen that gives about 60 buckets or fewer.\n\n"
+            "ratings between `since` and `until`. `metric_type` filters only the buckets and `late_count`. "
+            "Without `bucket_s`, a length is chosen that gives about 60 buckets or fewer, but at most a day.\n\n"
             "Keys without `teacher` or `admin` get the pseudonym in place of the name, and no alerts "
             "or interventions."
         ),
