@@ -61,6 +61,7 @@ NOT_THE_OWNER = (
     "`permission-denied`: use a key of the session's owner with the scope `agent`, or a key with `admin`."
 )
 WRONG_LEASE = "`lease-expired`: the `lease_token` is not the session's current one, or is not yours."
+WRONG_OR_NO_LEASE = f"{WRONG_LEASE} Without the scope `admin`, an offline session also gives `lease-expired`."
 
 
 class SessionSerializer(RowSerializer):
@@ -102,7 +103,10 @@ class SessionSerializer(RowSerializer):
         )
         read_only_fields = fields
         extra_kwargs = help_texts(
-            lease_expires_at="When the lease expires, unless a heartbeat renews it.",
+            lease_expires_at=(
+                "When the lease expires, unless a heartbeat renews it. It means nothing once the session "
+                "is `offline`, and can then still be in the future."
+            ),
             current_task_count="The number of tasks that the session holds now.",
             consecutive_failures="Task failures in a row. At three, the session becomes `failed`.",
             time_window_start="The earliest `start` of `time_windows`. Null if there are none, or one has no start.",
@@ -434,7 +438,7 @@ class Session(OneSession):
             404: NOT_FOUND,
             409: (
                 "`conflict`: the session holds more tasks than the new `max_concurrent_tasks`. Wait "
-                f"for some to finish. {WRONG_LEASE}"
+                f"for some to finish. {WRONG_OR_NO_LEASE}"
             ),
         },
         operation_id="update_session",
@@ -516,7 +520,7 @@ def _describes_transition(verb: str, about: str, *, conflict: str) -> Any:
         about=about,
         request=ReasonSerializer,
         answers={200: SessionSerializer},
-        errors={403: NOT_THE_OWNER, 404: NOT_FOUND, 409: f"`conflict`: {conflict} {WRONG_LEASE}"},
+        errors={403: NOT_THE_OWNER, 404: NOT_FOUND, 409: f"`conflict`: {conflict} {WRONG_OR_NO_LEASE}"},
         operation_id=f"{verb}_session",
     )
 
@@ -585,7 +589,7 @@ class Fail(_Transition):
         errors={
             403: NOT_THE_OWNER,
             404: NOT_FOUND,
-            409: f"`conflict`: the session is offline. {WRONG_LEASE}",
+            409: f"`conflict`: the session is offline. {WRONG_OR_NO_LEASE}",
         },
         operation_id="fail_session",
     )

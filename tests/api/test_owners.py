@@ -228,3 +228,13 @@ def test_token_of_a_new_lease_is_accepted_while_the_projection_lags(site, name, 
         answer = site.agent(method, address + step, current)
 
     assert outcome_of(answer) == DONE
+
+
+def test_changing_an_offline_session_is_a_conflict_only_for_an_admin(site, name):
+    path = f"sessions/{site.session(name('gone'))['session_name']}"
+    site.agent("DELETE", path)
+
+    for verb in ("pause", "drain", "resume", "fail"):
+        refusals = [caller("POST", f"{path}/{verb}").json()["type"] for caller in (site.agent, site.admin)]
+        assert refusals == ["lease-expired", "conflict"]
+    assert site.agent("PATCH", path, {"max_concurrent_tasks": 2}).json()["type"] == "lease-expired"
