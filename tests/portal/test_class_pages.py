@@ -805,6 +805,15 @@ def test_seats_can_be_swapped_and_a_taken_seat_error_names_its_occupant(as_alice
     assert taken.context["seat_error"] == ("s-0", "Seat of Bartek Wolski: seat D4 is taken by Thandi Zulu")
 
 
+@pytest.mark.parametrize("part", ["rules", "seats", "pause"])
+def test_save_is_confirmed_only_once(as_alice, classroom, part):
+    """The address is loaded again by a reload, a change of theme, and signing in after the login has expired."""
+    where = reverse("portal:settings", args=[classroom.pk])
+    after_a_save = as_alice.post(where, rules() | {"part": part}).url
+
+    assert ["Saved at" in as_alice.get(after_a_save).text for _ in range(2)] == [True, False]
+
+
 @pytest.mark.parametrize("part", ["rules", "seats"])
 def test_refused_save_is_reported_above_the_forms_without_the_previous_success(as_alice, classroom, part):
     after_a_save = save(as_alice, classroom, burst="5").url

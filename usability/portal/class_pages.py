@@ -9,7 +9,6 @@ from uuid import UUID
 
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 from django.utils import timezone
 from django.utils.dateparse import parse_datetime
 from django.utils.translation import gettext as _
@@ -32,6 +31,10 @@ from usability.selectors.trends import EXPORTED_MAX, end_of
 PAUSE_MINUTES_MAX = 120
 SEAT_FIELD = "seat:"
 SEAT_BEFORE = "was:"
+# Marks the one visit that follows a save, because its address may be loaded again much later. It is not kept in the
+# session, where writing it would extend the login.
+SAVED_COOKIE = "saved"
+SAVED_COOKIE_AGE_S = 60
 
 
 # ---------------------------------------------------------------- trends
@@ -150,12 +153,16 @@ def settings(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """
     current = selectors.class_settings(classroom_id, who=request.user)
     if request.method == "GET":
-        return _render_settings(request, current)
+        is_after_save = bool(request.COOKIES.get(SAVED_COOKIE))
+        response = _render_settings(request, current, saved=request.GET.get("saved") if is_after_save else "")
+        if is_after_save:
+            response.delete_cookie(SAVED_COOKIE, path=request.path, samesite="Lax")
+        return response
     if request.POST.get("part") == "seats":
         return _save_seats(request, current)
     if request.POST.get("part") == "pause":
         _apply_pause(request, classroom_id)
-        return redirect(_saved_url(current, "pause"))
+        return _redirect_after_save(request, "pause")
     return _save_rules(request, current)
 
 
@@ -189,8 +196,7 @@ def _render_settings(
         "columns": columns,
         "places": places,
         "is_paused": bool(current.classroom.paused_until and current.classroom.paused_until > now),
-        # The forms post to the page's own address, which may still name an earlier save.
-        "saved": request.GET.get("saved", "") if request.method == "GET" else "",
+        "saved": "",
         "now": now,
         "section": "settings",
         **extra,
@@ -216,7 +222,7 @@ def _save_rules(request: HttpRequest, current: ClassSettings) -> HttpResponse:
     except Invalid as refusal:
         form.add_error(None, refusal.detail)
         return _render_settings(request, current, status=422, form=form)
-    return redirect(_saved_url(current, "rules"))
+    return _redirect_after_save(request, "rules")
 
 
 def _save_seats(request: HttpRequest, current: ClassSettings) -> HttpResponse:
@@ -245,7 +251,7 @@ def _save_seats(request: HttpRequest, current: ClassSettings) -> HttpResponse:
             typed_seats=edited,
             seat_error=(student_id, _seat_error_text(student_id, error.msg, current)),
         )
-    return redirect(_saved_url(current, "seats"))
+    return _redirect_after_save(request, "seats")
 
 
 def _changed_seats_text(seats: dict[str, str], current: ClassSettings) -> str:
@@ -308,8 +314,18 @@ def _apply_pause(request: HttpRequest, classroom_id: UUID) -> int:
     return minutes
 
 
-def _saved_url(current: ClassSettings, part: str) -> str:
-    return f"{reverse('portal:settings', args=[current.classroom.pk])}?saved={part}"
+def _redirect_after_save(request: HttpRequest, part: str) -> HttpResponse:
+    response = redirect(f"{request.path}?saved={part}")
+    response.set_cookie(
+        SAVED_COOKIE,
+        "1",
+        max_age=SAVED_COOKIE_AGE_S,
+        path=request.path,
+        samesite="Lax",
+        secure=request.is_secure(),
+        httponly=True,
+    )
+    return response
 
 
 @require_GET
