@@ -37,7 +37,8 @@ function carryAllBut(finished) {
   } catch { /* a school's browser may block storage */ }
 }
 
-document.getElementById("main").addEventListener("submit", ({ target }) => carryAllBut(target));
+// Choosing a theme loads the page anew too.
+for (const id of ["main", "theme-form"]) document.getElementById(id).addEventListener("submit", ({ target }) => carryAllBut(target));
 document.getElementById("discard").addEventListener("click", (event) => {
   if (event.ctrlKey || event.metaKey || event.shiftKey) return; // The link opens in another tab.
   carryAllBut(event.target.closest("form"));

@@ -545,6 +545,24 @@ def test_discarding_the_rules_keeps_unsaved_seats(teacher: Page, demo: Demo) -> 
     assert entries(teacher) == {"rules": stored["rules"], "seats": entered["seats"]}
 
 
+def test_changing_the_theme_keeps_unsaved_entries_and_does_not_call_them_saved(
+    teacher: Page, demo: Demo
+) -> None:
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        save(teacher, "Save changes", "rules")
+        teacher.get_by_label("at most at once").fill("17")
+        teacher.locator("[data-place=B1]").press("Delete")
+        entered = entries(teacher)
+        teacher.locator("header .menu summary").click()
+
+        with teacher.expect_navigation():
+            teacher.get_by_role("button", name="Dark").click()
+
+        assert (entries(teacher), teacher.get_by_text("Saved at").count()) == (entered, 0)
+        expect(teacher.locator("[data-unsaved]:visible")).to_have_count(2)
+
+
 def prompts(page: Page) -> list[str]:
     """Accept the browser's dialogs from now on, and collect their types."""
     shown: list[str] = []
