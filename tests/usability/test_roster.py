@@ -1746,6 +1746,30 @@ def test_orphans_are_reported_with_their_line_and_the_rest_is_imported(run: Any)
     assert len(places()) == 3
 
 
+@pytest.mark.parametrize("begin", ["", "2099-09-01"])
+@pytest.mark.parametrize(
+    ("classroom", "user", "kind", "reason"),
+    [
+        ("c9", "u1", "orphans", "no class has the sourcedId c9"),
+        ("c3", "u1", "orphans", "the class c3 is an orphan"),
+        ("c4", "u1", "skipped", "the class is deleted"),
+        ("c1", "u4", "skipped", "the user u4 is deleted"),
+    ],
+)
+def test_enrollment_that_cannot_begin_is_reported_with_the_true_reason(
+    run: Any, classroom: str, user: str, kind: str, reason: str, begin: str
+) -> None:
+    more = {
+        "classes": f"c3,,,9A Art,o9,,,\nc4,tobedeleted,{NOW},9B Art,o1,,,\n",
+        "users": f"u4,tobedeleted,{NOW},true,x14,Dana,Roth,,o1\n",
+        "enrollments": f"e9,,,{classroom},o1,{user},student,,{begin},\n",
+    }
+
+    told = run(zipped(BULK | {name: BULK[name] + rows for name, rows in more.items()}))
+
+    assert [row["reason"] for row in told[kind] if row["sourced_id"] == "e9"] == [reason]
+
+
 @pytest.mark.parametrize(("role", "is_orphan"), [("Pupil", True), ("proctor", False), ("ext:auditor", False)])
 def test_role_that_oneroster_does_not_define_ends_no_place(run: Any, role: str, is_orphan: bool) -> None:
     run(zipped(BULK))

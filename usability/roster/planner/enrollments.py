@@ -28,18 +28,20 @@ def current_enrollments(draft: Draft) -> list[Enrolled]:
             )
         elif is_past(row.end_date, today):
             draft.skip("enrollments.csv", row, f"ended on {row.end_date}")
-        elif (begin := draft.begin_of(row)) and begin > today:
-            draft.skip("enrollments.csv", row, f"begins on {begin}")
         elif row.classroom in draft.live_classes:
             user = draft.roster.users.rows.get(row.user)
             if user is not None and user.is_deleted:
                 draft.skip("enrollments.csv", row, f"the user {row.user} is deleted")
+            elif (begin := draft.begin_of(row)) and begin > today:
+                draft.skip("enrollments.csv", row, f"begins on {begin}")
             else:
                 current.append(row)
         elif row.classroom in draft.gone_classes:
             draft.skip("enrollments.csv", row, draft.gone_classes[row.classroom])
         elif row.classroom in draft.classes:
             draft.skip("enrollments.csv", row, "the class is archived")
+        elif row.classroom in draft.roster.classes.rows:
+            draft.report_orphan("enrollments.csv", row, f"the class {row.classroom} is an orphan")
         else:
             draft.report_orphan("enrollments.csv", row, f"no class has the sourcedId {row.classroom}")
     return current
