@@ -90,6 +90,7 @@ CONVERSATION_KEYS = frozenset({"hook_options", "untold"})  # either marks a stat
 TRANSCRIPT_TAIL_BYTES = 2**20  # ample for what a transcript gains during the model's last answer
 # Parts of the API's 503s that are meant for the sender of a single attempt.
 NOTHING_CHANGED = "Nothing was changed"
+DENIALS = (NOTHING_CHANGED, "The completion was not applied")  # the second has kept its result
 REPEAT_ADVICE = " Repeat it with the same Idempotency-Key."
 FAILED_SESSION_ADVICE = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
@@ -282,7 +283,7 @@ class Client:
             headers["Content-Type"] = "application/json"
         backoff = Backoff(self._retry_s if retry_s is None else retry_s)
         unexpected_at: list[float] = []
-        is_in_doubt = False
+        doubts: set[str] = set()
         while True:
             try:
                 status, retry_after_s, answer = self._send_once(
@@ -303,9 +304,10 @@ class Client:
                     continue
                 problem = _error_of(status, answer)
                 if not self._is_worth_retrying(problem, unexpected_at):
-                    problem.may_be_repeat = is_in_doubt and "Idempotency-Key" not in headers
+                    problem.may_be_repeat = bool(doubts) and "Idempotency-Key" not in headers
                     raise problem
-            is_in_doubt |= not (400 <= problem.status < 500 or str(problem).startswith(NOTHING_CHANGED))
+            if not (400 <= problem.status < 500 or str(problem).startswith(NOTHING_CHANGED)):
+                doubts.add(str(problem))
             pause_s = backoff.next_pause_s(retry_after_s)
             if pause_s is not None and not stop():
                 self._log("retrying", pause_s=round(pause_s, 2), reason=str(problem))
@@ -313,7 +315,7 @@ class Client:
             if pause_s is None or stop():
                 # Whatever the last error was, another attempt might have succeeded.
                 problem.code = UNREACHED
-                problem.args = (_about_all_attempts(str(problem), is_in_doubt=is_in_doubt),)
+                problem.args = (_about_all_attempts(str(problem), doubts),)
                 raise problem
 
     def _is_worth_retrying(self, problem: AgentError, unexpected_at: list[float]) -> bool:
@@ -348,11 +350,15 @@ class Client:
         return answer.status, _retry_after_s(answer.headers.get("Retry-After")), body
 
 
-def _about_all_attempts(detail: str, *, is_in_doubt: bool) -> str:
-    """Turn the last attempt's `detail` into the request's. Our caller cannot repeat our idempotency key."""
-    if is_in_doubt and detail.startswith(NOTHING_CHANGED):
-        reason = detail.removeprefix(NOTHING_CHANGED)
-        return f"The last attempt failed, but an earlier attempt may have taken effect{reason}"
+def _about_all_attempts(detail: str, doubts: set[str]) -> str:
+    """Turn the last attempt's `detail` into the request's. Our caller cannot repeat our idempotency key.
+
+    `doubts` has the errors of the attempts that may have changed something.
+    """
+    for denial in DENIALS:
+        if detail.startswith(denial) and not all(doubt.startswith(denial) for doubt in doubts):
+            reason = detail.removeprefix(denial)
+            return f"The last attempt failed, but an earlier attempt may have taken effect{reason}"
     return detail.removesuffix(REPEAT_ADVICE)
 
 

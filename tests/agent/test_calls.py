@@ -17,7 +17,8 @@ from unittest.mock import ANY
 import pytest
 
 from coordination.agent import gaia_agent
-from coordination.api.refusals import REPEAT_ADVICE
+from coordination.api.refusals import REPEAT_ADVICE, problem_of
+from coordination.errors import ResultKept
 from tests.agent.server import CLIENT, GRANTED, Agent, Server, problem, task
 from tests.running import free_port
 
@@ -572,6 +573,7 @@ def test_missing_url_or_key_error_names_the_variable(agent, variable, code):
 
 
 NO_LEADER = (503, {}, {"type": "no-leader", "detail": "Nothing was changed: no leader."})
+KEPT = (503, {}, {"type": "no-leader", "detail": problem_of(ResultKept("no leader")).detail})
 MAYBE_DETAIL = f"The request may or may not have been applied: no answer. {REPEAT_ADVICE}"
 MAYBE = (503, {}, {"type": "overloaded", "detail": MAYBE_DETAIL, "outcome": "unknown"})
 
@@ -587,6 +589,22 @@ def test_last_refusal_does_not_deny_what_an_earlier_attempt_may_have_done(server
     last = done.stderr.splitlines()[-1]
     assert (done.returncode, "Nothing was changed" in last) == (7, not is_in_doubt)
     assert ("an earlier attempt may have taken effect" in last) is is_in_doubt
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "is_in_doubt"),
+    [(MAYBE, KEPT, True), (KEPT, NO_LEADER, True), (KEPT, KEPT, False), (NO_LEADER, KEPT, False)],
+)
+def test_refused_completion_does_not_deny_what_an_earlier_attempt_may_have_done(
+    server, agent, first, last, is_in_doubt
+):
+    server.on("POST tasks/t/complete", first, last)
+
+    done = agent("complete", "t", "--token", "1", "--retry-s", "2")
+
+    said = done.stderr.splitlines()[-1]
+    assert (done.returncode, last[2]["detail"] in said) == (7, not is_in_doubt)
+    assert ("an earlier attempt may have taken effect" in said) is is_in_doubt
 
 
 def test_unknown_outcome_does_not_ask_the_user_for_a_header(server, agent):
