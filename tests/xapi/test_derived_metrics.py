@@ -409,7 +409,9 @@ def test_failed_page_completions_between_wrong_answers_do_not_prevent_the_alert(
 
 
 @pytest.mark.django_db
-def test_pupil_who_has_passed_a_quiz_that_ends_in_wrong_answers_raises_no_alert(room: Classroom, store: Store) -> None:
+def test_pupil_who_has_passed_a_quiz_that_ends_in_wrong_answers_raises_no_alert(
+    room: Classroom, store: Store
+) -> None:
     """Moodle reports the completion first, and then the answers with the same timestamp."""
     at = dt.datetime.now(tz=dt.UTC).isoformat(timespec="seconds")
     answers = [statement(timestamp=at, result={"success": mark == "+"}) for mark in "+++++++---"]
