@@ -76,6 +76,13 @@ def _answer(statement: dict[str, Any]) -> MetricParts | LeftOut:
     return "answer", float(is_right), metadata
 
 
+def _answer_or_total(statement: dict[str, Any]) -> MetricParts | LeftOut:
+    """Translate one of `ANSWERS`. An H5P Summary follows its answers with their total, under the same verb."""
+    is_question = "interactionType" in statement["object"].get("definition", {})
+    is_total = not is_question and _is_from_h5p(statement, "Summary")
+    return _completion(statement) if is_total else _answer(statement)
+
+
 def _attempt(statement: dict[str, Any]) -> MetricParts | LeftOut:
     """Translate "attempted", which is an answer only if `result.success` is set.
 
@@ -107,7 +114,7 @@ def _constant_metric(metric_type: str, **metadata: Any) -> Callable[[dict[str, A
 
 
 _TRANSLATORS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
-    **dict.fromkeys(ANSWERS, _answer),
+    **dict.fromkeys(ANSWERS, _answer_or_total),
     "attempted": _attempt,
     "completed": _completion,
     **dict.fromkeys(PASSES, _constant_metric("completion")),
@@ -159,6 +166,12 @@ def _item_and_skill(statement: dict[str, Any]) -> dict[str, str]:
     if nearest:
         found["skill"] = item_id(nearest[0]["id"])
     return found
+
+
+def _is_from_h5p(statement: dict[str, Any], content_type: str) -> bool:
+    """Return whether this H5P content type sent the statement. H5P names its library as a category."""
+    categories = _as_list(statement.get("context", {}).get("contextActivities", {}).get("category"))
+    return any(one["id"].startswith(f"http://h5p.org/libraries/H5P.{content_type}-") for one in categories)
 
 
 def _type_of(activity: dict[str, Any]) -> str:

@@ -1,0 +1,61 @@
+"""What interrupts a teacher when statements come in the order in which real content sends them."""
+
+from typing import Any
+
+import pytest
+
+from tests.detection.lesson import Pupil, run
+from tests.xapi.conftest import statement
+from usability.detection.decisions import EpisodeEscalated, EpisodeOpened
+from usability.ingest.adapters import xapi
+
+type Timed = tuple[float, dict[str, Any]]
+
+
+def sent(at_s: float, did: str, *, by: str = "", **fields: Any) -> Timed:
+    """Return a statement with its second in the lesson. `by` is the H5P content type that sends it."""
+    if by:
+        fields["context"] = {
+            "contextActivities": {"category": [{"id": f"http://h5p.org/libraries/H5P.{by}-1.10"}]}
+        }
+    return at_s, statement(did=did, **{"result": None} | fields)
+
+
+def wrong(at_s: float) -> Timed:
+    return sent(at_s, "answered", result={"success": False})
+
+
+def interruptions(*lesson: Timed, until_s: float) -> list[str]:
+    """Return the reasons for which the teacher is interrupted."""
+    pupil = Pupil()
+    for at_s, one in lesson:
+        if isinstance(made := xapi.metric_of(one, app_name="maths"), dict):
+            pupil.does(at_s, made["metric_type"], made["metric_value"], **made["metadata"])
+    _, decisions = run(pupil, until_s=until_s)
+    return [
+        decision.episode.reason.text
+        for decision in decisions
+        if isinstance(decision, EpisodeOpened | EpisodeEscalated) and decision.interrupts
+    ]
+
+
+def summary(marks: str) -> list[Timed]:
+    """Return what an H5P Summary sends: the first choice in each set of statements, and then the total."""
+    choice = {"id": "https://maths.example/1?subContentId=a", "definition": {"interactionType": "choice"}}
+    choices = [
+        sent(15 * place, "answered", object=choice, result={"score": {"raw": int(mark == "+"), "max": 1}})
+        for place, mark in enumerate(marks, 1)
+    ]
+    total = {"score": {"raw": marks.count("+"), "max": len(marks)}}
+    return [*choices, sent(15 * len(marks) + 3, "answered", by="Summary", result=total)]
+
+
+@pytest.mark.parametrize("marks", ["-++++", "+++--"])
+def test_total_of_an_h5p_summary_is_not_another_wrong_answer(marks: str) -> None:
+    assert interruptions(*summary(marks), until_s=600) == []
+
+
+def test_total_of_an_h5p_summary_does_not_end_a_run_of_wrong_answers() -> None:
+    (reason,) = interruptions(*summary("+--"), wrong(60), until_s=90)
+
+    assert reason == "3 wrong answers in a row"
