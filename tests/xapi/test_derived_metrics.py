@@ -562,6 +562,11 @@ def test_caliper_event_becomes_a_metric_of_its_actor(kind: str, action: str) -> 
     assert made["metadata"] == {"item": "maths.example/pages/1"}
 
 
+@pytest.mark.parametrize("action", ["Started", "Resumed", "Restarted", "JumpedTo", "ForwardedTo"])
+def test_playing_or_seeking_in_a_video_is_navigation(action: str) -> None:
+    assert from_caliper(simple("MediaEvent", action))["metric_type"] == "navigation"
+
+
 def test_grade_event_becomes_an_answer_by_the_attempts_assignee() -> None:
     wrong = from_caliper(graded())
     right = from_caliper(graded(generated={"maxScore": 2, "scoreGiven": 2}), app_name="")

@@ -59,3 +59,24 @@ def test_total_of_an_h5p_summary_does_not_end_a_run_of_wrong_answers() -> None:
     (reason,) = interruptions(*summary("+--"), wrong(60), until_s=90)
 
     assert reason == "3 wrong answers in a row"
+
+
+def test_pupil_who_turns_slides_after_a_wrong_answer_is_not_idle() -> None:
+    slides = [sent(at_s, "progressed", by="CoursePresentation") for at_s in range(15, 400, 40)]
+
+    assert interruptions(wrong(10), *slides, until_s=400) == []
+
+
+def test_pupil_who_has_finished_an_h5p_question_set_is_not_idle() -> None:
+    finish = [sent(20, did, by="QuestionSet") for did in ("completed", "progressed")]
+
+    assert interruptions(wrong(10), *finish, until_s=600) == []
+
+
+@pytest.mark.parametrize("did", ["played", "seeked"])
+def test_pupil_who_goes_back_to_a_video_after_a_wrong_answer_is_not_idle(did: str) -> None:
+    assert interruptions(wrong(10), sent(15, did), sent(250, did), until_s=500) == []
+
+
+def test_pupil_who_has_watched_a_video_to_its_end_is_not_idle() -> None:
+    assert interruptions(sent(10, "played"), sent(100, "completed"), sent(100, "paused"), until_s=600) == []

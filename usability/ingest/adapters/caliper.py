@@ -333,6 +333,10 @@ _TRANSLATORS: dict[tuple[str, str], Translator] = {
     ("AssignableEvent", "Started"): _metric_for_object("focus"),
     ("AssignableEvent", "Completed"): _metric_for_object("completion"),
     ("AssignableEvent", "Submitted"): _metric_for_object("completion"),
+    **{
+        ("MediaEvent", action): _metric_for_object("navigation")
+        for action in ("Started", "Resumed", "Restarted", "JumpedTo", "ForwardedTo")
+    },
     ("NavigationEvent", "NavigatedTo"): _metric_for_object("navigation"),
     ("ViewEvent", "Viewed"): _metric_for_object("navigation"),
     ("ToolUseEvent", "Used"): _metric_for_object("navigation"),

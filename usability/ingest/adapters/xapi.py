@@ -32,6 +32,8 @@ HINTS = frozenset({"hinted", "requested-hint", "viewed-hint", "used-hint", "hint
 HELP = frozenset({"requested-help", "asked-for-help", "requested-assistance"})
 FOCUS = frozenset({"initialized", "launched", "resumed"})
 NAVIGATION = frozenset({"experienced", "viewed", "accessed", "visited", "navigated-to"})
+# A player also sends "paused" when a video ends, which would open it again after its completion.
+PLAYBACK = frozenset({"played", "seeked"})
 
 _SKILL_TYPES = frozenset({"objective", "skill", "competency"})
 
@@ -99,6 +101,16 @@ def _completion(statement: dict[str, Any]) -> MetricParts:
     return "completion", 1.0, {} if is_right is None else {"correct": is_right}
 
 
+def _slide(statement: dict[str, Any]) -> MetricParts | LeftOut:
+    """Translate "progressed", which is all that an H5P Course Presentation sends for a new slide.
+
+    Other content, such as a Question Set, also sends it after its completion, and would then look open again.
+    """
+    if not _is_from_h5p(statement, "CoursePresentation"):
+        return LeftOut("unknown_verb", "detection uses this verb only from an H5P Course Presentation")
+    return "navigation", 1.0, {}
+
+
 def _is_right(result: dict[str, Any]) -> bool | None:
     """Return `success` if present, else whether the score is full marks, or None if there is neither."""
     if "success" in result:
@@ -122,7 +134,8 @@ _TRANSLATORS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
     **dict.fromkeys(HINTS, _constant_metric("hint")),
     **dict.fromkeys(HELP, _constant_metric("help_request")),
     **dict.fromkeys(FOCUS, _constant_metric("focus")),
-    **dict.fromkeys(NAVIGATION, _constant_metric("navigation")),
+    **dict.fromkeys(NAVIGATION | PLAYBACK, _constant_metric("navigation")),
+    "progressed": _slide,
     "interacted": _constant_metric("click"),
 }
 
