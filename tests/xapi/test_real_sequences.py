@@ -80,3 +80,15 @@ def test_pupil_who_goes_back_to_a_video_after_a_wrong_answer_is_not_idle(did: st
 
 def test_pupil_who_has_watched_a_video_to_its_end_is_not_idle() -> None:
     assert interruptions(sent(10, "played"), sent(100, "completed"), sent(100, "paused"), until_s=600) == []
+
+
+def test_pupil_who_leaves_an_adapt_course_after_a_wrong_answer_is_away_and_not_idle() -> None:
+    """Adapt sends these two whenever the tab of an unfinished course is hidden."""
+    left = [wrong(10), sent(15, "suspended"), sent(15, "terminated")]
+
+    assert interruptions(*left, sent(200, "resumed"), until_s=400) == []
+    assert interruptions(*left, until_s=400) == ["The app has not been in front for 5 min"]
+
+
+def test_pupil_who_closes_a_passed_course_is_not_away() -> None:
+    assert interruptions(wrong(10), sent(20, "passed"), sent(25, "terminated"), until_s=600) == []

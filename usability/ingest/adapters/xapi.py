@@ -134,6 +134,8 @@ _TRANSLATORS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
     **dict.fromkeys(HINTS, _constant_metric("hint")),
     **dict.fromkeys(HELP, _constant_metric("help_request")),
     **dict.fromkeys(FOCUS, _constant_metric("focus")),
+    # Not "terminated": it also follows finished work, and the student would be reported as away.
+    "suspended": _constant_metric("blur"),
     **dict.fromkeys(NAVIGATION | PLAYBACK, _constant_metric("navigation")),
     "progressed": _slide,
     "interacted": _constant_metric("click"),
