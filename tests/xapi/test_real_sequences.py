@@ -92,3 +92,9 @@ def test_pupil_who_leaves_an_adapt_course_after_a_wrong_answer_is_away_and_not_i
 
 def test_pupil_who_closes_a_passed_course_is_not_away() -> None:
     assert interruptions(wrong(10), sent(20, "passed"), sent(25, "terminated"), until_s=600) == []
+
+
+def test_pupil_who_fills_in_a_blank_every_35_seconds_is_not_hesitating() -> None:
+    blanks = [sent(at_s, "interacted", by="Blanks") for at_s in range(20, 200, 35)]
+
+    assert interruptions(*blanks, until_s=200) == []

@@ -138,7 +138,8 @@ _TRANSLATORS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
     "suspended": _constant_metric("blur"),
     **dict.fromkeys(NAVIGATION | PLAYBACK, _constant_metric("navigation")),
     "progressed": _slide,
-    "interacted": _constant_metric("click"),
+    # Not a click, which would end a pause. Content sends this when a part is done, and reports no keys before it.
+    "interacted": _constant_metric("navigation"),
 }
 
 
