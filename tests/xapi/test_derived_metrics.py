@@ -54,7 +54,11 @@ CRAWLER = {"id": "https://x.example/crawler", "type": "SoftwareApplication"}
         ("attempted", {"result": {"success": True}}, ("answer", 1.0)),
         ("answered", {"result": {"score": {"raw": 2, "max": 3}}}, ("answer", 0.0)),
         ("answered", {"result": {"score": {"raw": 3, "max": 3}}}, ("answer", 1.0)),
+        ("answered", {"result": {"score": {"raw": 4, "max": 5}}}, ("answer", 1.0)),
         ("answered", {"result": {"score": {"scaled": 1}}}, ("answer", 1.0)),
+        ("answered", {"result": {"score": {"scaled": 0.8}}}, ("answer", 1.0)),
+        ("answered", {"result": {"score": {"scaled": 0.79}}}, ("answer", 0.0)),
+        ("answered", {"result": {"score": {"scaled": 0.9}, "success": False}}, ("answer", 0.0)),
         ("answered", {"result": {"score": {"scaled": 0.8}, "success": True}}, ("answer", 1.0)),
         ("completed", {"result": None}, ("completion", 1.0)),
         ("failed", {"result": None}, ("completion", 1.0)),
@@ -396,7 +400,7 @@ def test_failed_page_completions_between_wrong_answers_do_not_prevent_the_alert(
     room: Classroom, store: Store
 ) -> None:
     now = dt.datetime.now(tz=dt.UTC)
-    page = {"object": {"id": "https://maths.example/pages/1"}, "result": {"score": {"raw": 4, "max": 5}}}
+    page = {"object": {"id": "https://maths.example/pages/1"}, "result": {"score": {"raw": 3, "max": 5}}}
     store.put(
         [
             statement(timestamp=(now - dt.timedelta(seconds=ago_s)).isoformat(), **changed)
@@ -565,6 +569,11 @@ def test_caliper_event_becomes_a_metric_of_its_actor(kind: str, action: str) -> 
 @pytest.mark.parametrize("action", ["Started", "Resumed", "Restarted", "JumpedTo", "ForwardedTo"])
 def test_playing_or_seeking_in_a_video_is_navigation(action: str) -> None:
     assert from_caliper(simple("MediaEvent", action))["metric_type"] == "navigation"
+
+
+@pytest.mark.parametrize(("given", "value"), [(7.9, 0.0), (8, 1.0)])
+def test_grade_is_right_from_80_percent(given: float, value: float) -> None:
+    assert from_caliper(graded(generated={"maxScore": 10, "scoreGiven": given}))["metric_value"] == value
 
 
 def test_grade_event_becomes_an_answer_by_the_attempts_assignee() -> None:

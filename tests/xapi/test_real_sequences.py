@@ -98,3 +98,13 @@ def test_pupil_who_fills_in_a_blank_every_35_seconds_is_not_hesitating() -> None
     blanks = [sent(at_s, "interacted", by="Blanks") for at_s in range(20, 200, 35)]
 
     assert interruptions(*blanks, until_s=200) == []
+
+
+@pytest.mark.parametrize(("right", "reasons"), [(9, []), (5, ["3 wrong answers in a row"])])
+def test_tasks_of_ten_blanks_are_wrong_answers_only_if_several_blanks_are(
+    right: int, reasons: list[str]
+) -> None:
+    score = {"score": {"raw": right, "max": 10}}
+    tasks = [sent(at_s, "answered", by="Blanks", result=score) for at_s in (20, 45, 70)]
+
+    assert [one.split(" on ")[0] for one in interruptions(*tasks, until_s=100)] == reasons

@@ -13,7 +13,7 @@ from typing import Any, TypeGuard
 import msgspec
 
 from usability.ingest.adapters.ids import item_id, last_part, student_id
-from usability.ingest.adapters.xapi import LeftOut, Metric
+from usability.ingest.adapters.xapi import LeftOut, Metric, is_good_enough
 from usability.ingest.decode import APP_NAME_LIMIT, NUMBER_LIMIT, SESSION_ID_LIMIT, is_id
 from usability.xapi.values import InvalidValue, Place, duration_s, list_at, moment, string
 
@@ -219,7 +219,7 @@ def _metric_for_object(metric_type: str) -> Translator:
 
 
 def _translate_grade(event: _Event) -> Metric | LeftOut:
-    """Translate a graded attempt at an item into an answer, which is right if it has full marks.
+    """Translate a graded attempt at an item into an answer, which is right if its score is good enough.
 
     The student is the attempt's assignee, because the event's actor is the grader.
     """
@@ -238,7 +238,7 @@ def _translate_grade(event: _Event) -> Metric | LeftOut:
     kind = item.get("type")
     if kind in _WHOLES or (isinstance(assignable, dict) and kind != "AssessmentItem"):
         return LeftOut("no_item", "object.assignable is not an AssessmentItem")
-    is_right = given >= most
+    is_right = is_good_enough(given, most)
     metadata = {"correct": is_right} | _attempt_metadata(attempt, item)
     with suppress(InvalidValue):
         if moment(event.raw["eventTime"], ()) - moment(attempt.get("endedAtTime"), ()) > GRADED_LATE_AFTER:

@@ -35,6 +35,12 @@ NAVIGATION = frozenset({"experienced", "viewed", "accessed", "visited", "navigat
 # A player also sends "paused" when a video ends, which would open it again after its completion.
 PLAYBACK = frozenset({"played", "seeked"})
 
+RIGHT_FROM_PERCENT = 80
+"""The score from which work without a verdict counts as right: the usual criterion of mastery learning.
+
+A task of ten blanks is one answer, so demanding full marks would report a pupil with 9 of 10 as struggling.
+"""
+
 _SKILL_TYPES = frozenset({"objective", "skill", "competency"})
 
 
@@ -62,6 +68,11 @@ def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
         "session_id": statement.get("context", {}).get("registration"),
         "metadata": _item_and_skill(statement) | metadata,
     }
+
+
+def is_good_enough(score: float, most: float) -> bool:
+    """Return whether `score` out of `most` counts as a right answer."""
+    return 100 * score >= RIGHT_FROM_PERCENT * most
 
 
 type MetricParts = tuple[str, float, dict[str, Any]]
@@ -112,13 +123,13 @@ def _slide(statement: dict[str, Any]) -> MetricParts | LeftOut:
 
 
 def _is_right(result: dict[str, Any]) -> bool | None:
-    """Return `success` if present, else whether the score is full marks, or None if there is neither."""
+    """Return `success` if present, else whether the score is good enough, or None if there is neither."""
     if "success" in result:
         return result["success"]
     score = result.get("score", {})
     if "raw" in score and score.get("max", 0) > 0:
-        return score["raw"] >= score["max"]
-    return score["scaled"] >= 1 if "scaled" in score else None
+        return is_good_enough(score["raw"], score["max"])
+    return is_good_enough(score["scaled"], 1) if "scaled" in score else None
 
 
 def _constant_metric(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], MetricParts]:
