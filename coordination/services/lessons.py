@@ -123,10 +123,11 @@ def _project(project: str | uuid.UUID | None) -> Project | None:
         project_id = project if isinstance(project, uuid.UUID) else uuid.UUID(project)
     except ValueError:
         return create_project(str(project))
-    found = Project.objects.filter(pk=project_id).first()
-    if found is None:
+    if found := Project.objects.filter(pk=project_id).first():
+        return found
+    if str(project).lower() == str(project_id):
         raise NotFound("project", project_id)
-    return found
+    return create_project(str(project))  # `UUID` also accepts any 32 hex digits, such as a digest
 
 
 def _checked(values: dict[str, Any]) -> dict[str, Any]:

@@ -74,6 +74,22 @@ def test_lesson_patch_changes_nothing_if_archiving_fails(api, monkeypatch):
     assert selectors.lesson(lesson.pk).title == "A"
 
 
+def test_project_name_may_consist_of_32_hex_digits(api):
+    """An MD5 digest of a path is such a name, and Python reads it as a UUID."""
+    digest = "9e107d9d372bb6826bd81d3542a419d6"
+
+    def create(project):
+        return api("agent")("POST", "lessons", {"title": "A", "project": project})
+
+    first = create(digest).json()
+    project_id = uuid.UUID(first["project_id"])
+
+    assert first["project"] == digest
+    for same in (digest, str(project_id), project_id.hex):
+        assert create(same).json()["project_id"] == first["project_id"]
+    is_problem(create(str(uuid.UUID(digest)).upper()), 400, "validation-error")
+
+
 def test_lesson_patch_writes_the_row_only_after_the_archive_command(api, monkeypatch):
     """Otherwise the projection would wait for the row lock, and delay all other rows with it."""
     lesson, titles = services.create_lesson("A"), []
