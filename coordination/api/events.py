@@ -110,9 +110,10 @@ def events_after(index: int, limit: int) -> tuple[list[CoordinationEvent], bool]
         return rows, False
     cut = rows[limit].raft_index
     whole = [row for row in rows if row.raft_index < cut]
-    if not whole:
-        whole = list(CoordinationEvent.objects.filter(raft_index=cut).order_by("sequence"))
-    return whole, True
+    if whole:
+        return whole, True
+    whole = list(CoordinationEvent.objects.filter(raft_index=cut).order_by("sequence"))
+    return whole, bool(selectors.events_after(cut, 1))
 
 
 def cursors(after: int, found: Sequence[CoordinationEvent]) -> list[int]:

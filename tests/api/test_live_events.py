@@ -16,6 +16,7 @@ import websockets
 from channels.testing import WebsocketCommunicator
 from django.contrib.auth import SESSION_KEY, get_user_model
 from django.test import Client
+from django.utils import timezone
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -470,6 +471,22 @@ def test_listeners_share_queries_and_each_gets_exactly_the_events_after_its_curs
 
     with patch.object(events, "events_after", page):
         asyncio.run(all_of_them())
+
+
+@pytest.mark.django_db
+def test_page_that_one_index_overfills_has_a_next_only_if_more_events_follow(api):
+    CoordinationEvent.objects.all().delete()
+    CoordinationEvent.objects.bulk_create(
+        CoordinationEvent(raft_index=index, sequence=place, occurred_at=timezone.now())
+        for index in (7, 8)
+        for place in range(3)
+    )
+
+    first, last = (api("agent")("GET", f"events?after_index={after}&limit=2").json() for after in (0, 7))
+
+    assert (len(first["results"]), len(last["results"])) == (3, 3)
+    assert first["next"].endswith("?after_index=7&limit=2")
+    assert last["next"] is None
 
 
 def test_encoded_events_are_shared_only_between_listeners_with_equal_rights():
