@@ -25,7 +25,10 @@ class MemberSerializer(serializers.Serializer):
     """A node of the cluster."""
 
     id = serializers.CharField()
-    address = serializers.CharField(help_text="The node's Raft address, as `HOST:PORT`.")
+    address = serializers.CharField(
+        allow_blank=True,
+        help_text="The node's Raft address, as `HOST:PORT`. Empty for a node that runs alone.",
+    )
     role = serializers.CharField(
         help_text=(
             "`leader`, `follower`, `candidate`, `learner` (not a voter yet), `joining` (being "
@@ -169,7 +172,8 @@ class Members(CoordinationEndpoint):
         errors={
             409: (
                 "`conflict`: the id is a member at another address, or the address belongs to another "
-                "member. Correct the request, or remove that member first."
+                "member. Correct the request, or remove that member first. A node that runs alone "
+                "(`CLUSTER_ENABLED` is false) accepts no members."
             )
         },
         operation_id="add_cluster_member",

@@ -50,7 +50,8 @@ class EventSerializer(serializers.Serializer):
     )
     subject = serializers.CharField(
         help_text=(
-            "What the event is about: a session's name, a task's or lesson's id, a lock's key, or `cluster`."
+            "What the event is about: a session's name, a task's or lesson's id, a lock's key, or `cluster`. "
+            "Empty for an affinity for any work."
         )
     )
     actor = serializers.CharField(help_text="The key, user or part of the system that caused the event.")
@@ -229,8 +230,11 @@ class Events(CoordinationEndpoint):
         parameters=[
             OpenApiParameter(
                 "after_index",
-                {"type": "integer", "minimum": 0, "default": 0},
-                description="Only events after this revision, such as a `last_index` or an `X-Raft-Index`.",
+                {"type": "integer", "minimum": 0},
+                description=(
+                    "Only events after this revision, such as a `last_index` or an `X-Raft-Index`. Without it, "
+                    "a page starts at the oldest event, and a stream starts now."
+                ),
             ),
             OpenApiParameter(
                 "limit",

@@ -25,8 +25,8 @@ ORDERINGS = ("lock_key", "expires_at", "acquired_at")
 TTL_MAX_S = 86_400
 WAIT_MAX_S = 30
 HELD_BY_ANOTHER = (
-    "`conflict`: another owner still holds the lock after `wait_s`. Try again later, with a new "
-    "`Idempotency-Key` if you sent one."
+    "`conflict`: another owner still holds the lock after `wait_s`, or the session that `owner_id` names "
+    "ended during the wait. Try again later, with a new `Idempotency-Key` if you sent one."
 )
 NOT_THE_HOLDER = (
     "`stale-token`: the lock has expired or was released, or has another owner or token. Stop using the "

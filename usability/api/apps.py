@@ -67,8 +67,8 @@ class SessionTokens(UsabilityEndpoint):
             "Creates a short-lived token for one pupil in one app. Call this from your app's server "
             "and pass the token to the pupil's browser, so that your API key stays secret.\n\n"
             "The token can send that pupil's metrics and ratings and read the state of their help "
-            "requests. At `/xapi/` it can send their statements and store their documents. It can do "
-            "nothing else."
+            "requests. If your key belongs to the app, the token can also send their statements and store "
+            "their documents at `/xapi/`. It can do nothing else."
         ),
         request=NewSessionTokenSerializer,
         answers={201: SessionTokenSerializer},
@@ -123,7 +123,7 @@ class AppHealthView(UsabilityEndpoint):
         about=(
             "Returns figures that show problems in the app itself: rejected metrics, late metrics, "
             "dead, rage and error clicks, and SDK versions. They are counted by the hour, so the "
-            "whole hour that contains `since` is included."
+            "period is widened to whole hours at both ends."
         ),
         answers={200: AppHealthSerializer},
         parameters=[SINCE, UNTIL],

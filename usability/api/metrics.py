@@ -225,10 +225,14 @@ class Metrics(UsabilityEndpoint):
             200: OpenApiResponse(StoredSerializer, "With `validate_only`: nothing was stored."),
         },
         errors={
+            413: (
+                "`payload-too-large`: the batch has more than 5,000 metrics, or the body is over 5 MiB "
+                "(64 KiB with a session token). Split it up."
+            ),
             503: (
                 "`overloaded`: the buffer is full or the database is unavailable. Retry with the same "
                 "`batch_id` after `Retry-After`."
-            )
+            ),
         },
         parameters=[
             OpenApiParameter(

@@ -79,8 +79,8 @@ class XapiStatements(StandardEndpoint):
         summary="Send xAPI statements",
         about=(
             "Stores one xAPI 1.0.3 or 2.0 statement, or a list of up to 500, and returns their ids. "
-            "Either all are stored or none. Sending the same statement again is safe. Send "
-            "attachments as `multipart/mixed`.\n\n"
+            "Either all are stored or none. Give each statement an `id`, which makes it safe to send again: "
+            "one without is stored anew each time. Send attachments as `multipart/mixed`.\n\n"
             "The `X-Gaia-Metrics` response header says how many statements became metrics, and why "
             "any others did not.\n\n"
             "The full learning record store is at `/xapi/`. Its `GET` and `PUT` of statements, and "
@@ -144,7 +144,7 @@ class CaliperEvents(StandardEndpoint):
         about=(
             "Converts the events in a Caliper 1.2 envelope. Those that detection can use become "
             "metrics, and a ranking becomes a rating. All others are listed in `rejected` and are not "
-            "stored. An event that is sent again, in any envelope, is stored once."
+            "stored. An event that is sent again within 48 hours, in any envelope, is stored once."
         ),
         request=EnvelopeSerializer,
         answers={202: TakenEventsSerializer},
