@@ -683,6 +683,20 @@ def test_backtest_and_profile_admin_pages_load_cleanly_and_pass_axe(path: str, a
     assert broken_rules(as_admin) == []
 
 
+def test_back_to_a_saved_class_does_not_remove_the_next_students(as_admin: Page, demo: Demo) -> None:
+    with demo.with_new_class() as own:
+        as_admin.goto(f"/admin/usability/classroom/{own.classroom_id}/change/")
+        as_admin.locator("[name=enrollments-3-DELETE]").check()
+        as_admin.locator("[name=enrollments-5-ended_on]").fill("2020-01-09")
+        with as_admin.expect_navigation(url="**/classroom/"):
+            as_admin.locator("[name=_save]").click()
+
+        as_admin.go_back()
+
+        assert not as_admin.locator("[name=enrollments-3-DELETE]").is_checked()
+        assert as_admin.locator("[name=enrollments-5-ended_on]").input_value() == ""
+
+
 def test_backtest_is_requested_run_by_a_worker_and_saved_as_a_profile(as_admin: Page, demo: Demo) -> None:
     heard = refusals(as_admin)
     demo.answers(demo.student_ids[10], [0, 0, 0, 0, 0, 1])
