@@ -1,6 +1,7 @@
 """The invitation flow from the admin to a teacher's first sign-in, with axe-core checks on each page."""
 
 import psycopg
+import pytest
 from playwright.sync_api import BrowserContext, expect
 
 from tests.browser.conftest import Demo, signed_in
@@ -54,3 +55,23 @@ def test_skip_link_on_the_invitation_page_shows_no_used_link_error(tablet: Brows
     page.wait_for_function("() => window.skippedTo === '#main'")
     expect(page.get_by_role("main")).to_be_focused()
     expect(page.get_by_role("alert")).to_have_count(0)
+
+
+@pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/", "/account/password/"])
+def test_history_does_not_keep_a_password_that_was_sent(
+    tablet: BrowserContext, demo: Demo, path: str
+) -> None:
+    page = signed_in(tablet, demo, "teacher") if "account" in path else tablet.new_page()
+    page.goto(path)
+    for field in page.locator("input[required]").all():
+        field.fill(CHOSEN)
+    with page.expect_navigation():
+        page.keyboard.press("Enter")
+    page.goto("/account/invitation/")
+    methods: set[str] = set()
+    page.on("request", lambda request: methods.add(request.method))
+
+    page.go_back()
+    page.reload()
+
+    assert methods == {"GET"}
