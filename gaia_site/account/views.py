@@ -88,6 +88,9 @@ def scan(request: HttpRequest) -> HttpResponse:
     sealed, offered_s = request.session.get(OFFER, ("", 0))
     secret = codes.secret_of(sealed)
     if secret is None or time.time() - offered_s > OFFERED_FOR_S:
+        if sealed and request.method == "POST":
+            # The overview's "On since" is about the old device, and would read as a confirmation.
+            return _page(request, "offer_expired", minutes=OFFERED_FOR_S // 60)
         return redirect("account:second-factor")
     form = FirstCodeForm(posted(request))
     if form.is_valid():

@@ -83,6 +83,15 @@ def test_offered_secret_expires(as_ada, monkeypatch):
     assert as_ada.get(f"{FACTOR}scan/")["Location"] == FACTOR
 
 
+def test_code_for_an_expired_secret_is_not_answered_with_the_old_devices_confirmation(as_ada, monkeypatch):
+    new_phone = scan(as_ada, code=set_up(as_ada).recovery[0])
+    monkeypatch.setattr(views, "OFFERED_FOR_S", -1)
+
+    page = as_ada.post(f"{FACTOR}scan/", {"code": new_phone.code()}, follow=True)
+
+    assert ("On since" in page.text, "was not set up" in page.text) == (False, True)
+
+
 def test_setup_ends_the_users_other_sessions_and_cookie_copies_only(as_ada, admin_client):
     other, copy = halfway(), copy_of(as_ada)
 
