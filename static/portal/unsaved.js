@@ -3,13 +3,16 @@
 // which is how the server notices a co-teacher's changes. Leaving the page with unsaved entries makes the browser ask.
 "use strict";
 
-const STORED_AS = `unsaved ${location.pathname}`;
+const main = document.getElementById("main");
+// Entries can outlast a login, and the next one may be somebody else's.
+const STORED_AS = `unsaved ${main.dataset.user} ${location.pathname}`;
 const CARRIED = "input:not([name=csrfmiddlewaretoken], [name=part]), select";
 const reminders = [...document.querySelectorAll("[data-unsaved]")];
 let mayLeave = false;
 
 const isTick = (field) => field.type === "checkbox" || field.type === "radio";
 const keyOf = (field) => isTick(field) ? `${field.name}=${field.value}` : field.name;
+const stateOf = (field) => isTick(field) ? field.checked : field.value;
 const formOf = (reminder) => document.getElementById(reminder.dataset.unsaved);
 const fieldsOf = (reminder) => [...formOf(reminder).querySelectorAll(CARRIED)];
 // Rules that the server refused come back with the entries as their defaults.
@@ -23,22 +26,30 @@ function isEdited(field) {
 function restore(edits) {
   for (const reminder of reminders) {
     const fields = fieldsOf(reminder).filter((field) => keyOf(field) in edits);
+    // Entries that are all stored by now must not bring back their outdated hidden fields.
+    if (fields.every((field) => field.type === "hidden" || stateOf(field) === edits[keyOf(field)])) continue;
     for (const field of fields) field[isTick(field) ? "checked" : "value"] = edits[keyOf(field)];
     for (const field of fields) field.dispatchEvent(new Event("input", { bubbles: true }));
     reminder.hidden = !fields.some(isEdited);
   }
 }
 
-function carryAllBut(finished) {
-  const edited = reminders.filter((reminder) => formOf(reminder) !== finished && isUnsaved(reminder)).flatMap(fieldsOf);
-  const edits = Object.fromEntries(edited.map((field) => [keyOf(field), isTick(field) ? field.checked : field.value]));
+function editsIn(isWanted) {
+  const edited = reminders.filter((reminder) => isWanted(formOf(reminder)) && isUnsaved(reminder)).flatMap(fieldsOf);
+  return Object.fromEntries(edited.map((field) => [keyOf(field), stateOf(field)]));
+}
+
+// `sent` is needed if the form is not taken in, for example because the login has expired.
+function carryAllBut(finished, sent = {}) {
   try {
-    sessionStorage.setItem(STORED_AS, JSON.stringify(edits));
+    sessionStorage.setItem(STORED_AS, JSON.stringify({ others: editsIn((form) => form !== finished), sent }));
   } catch { /* a school's browser may block storage */ }
 }
 
 // Choosing a theme loads the page anew too.
-for (const id of ["main", "theme-form"]) document.getElementById(id).addEventListener("submit", ({ target }) => carryAllBut(target));
+for (const part of [main, document.getElementById("theme-form")]) {
+  part.addEventListener("submit", ({ target }) => carryAllBut(target, editsIn((form) => form === target)));
+}
 document.getElementById("discard").addEventListener("click", (event) => {
   if (event.ctrlKey || event.metaKey || event.shiftKey) return; // The link opens in another tab.
   carryAllBut(event.target.closest("form"));
@@ -47,7 +58,11 @@ document.getElementById("discard").addEventListener("click", (event) => {
 // This includes signing out, which must not wait for an answer.
 addEventListener("submit", () => { mayLeave = true; });
 // htmx reloads the page when the budget's preview finds that the teacher is signed out.
-addEventListener("htmx:response:error", ({ detail: { ctx } }) => { mayLeave ||= Boolean(ctx.hx?.refresh); });
+addEventListener("htmx:response:error", ({ detail: { ctx } }) => {
+  if (!ctx.hx?.refresh) return;
+  carryAllBut(null);
+  mayLeave = true;
+});
 addEventListener("beforeunload", (event) => {
   // safari.js hides the page before it reloads it.
   if (!mayLeave && !document.documentElement.hidden && reminders.some(isUnsaved)) event.preventDefault();
@@ -61,5 +76,7 @@ addEventListener("DOMContentLoaded", () => {
     stored = sessionStorage.getItem(STORED_AS);
     sessionStorage.removeItem(STORED_AS);
   } catch { /* as above */ }
-  if (stored) restore(JSON.parse(stored));
+  if (!stored) return;
+  const { others, sent } = JSON.parse(stored);
+  restore("answersForm" in main.dataset ? others : { ...others, ...sent });
 });

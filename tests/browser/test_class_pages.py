@@ -607,6 +607,41 @@ def test_settings_with_unsaved_entries_leave_without_asking_once_signed_out(
     assert shown == []
 
 
+def sign_in_again(page: Page, demo: Demo, who: str = "teacher") -> None:
+    page.get_by_label("User name").fill(demo.logins[who]["username"])
+    page.get_by_label("Password").fill(demo.logins[who]["password"])
+    with page.expect_navigation():
+        page.get_by_role("button", name="Sign in").click()
+
+
+@pytest.mark.parametrize("control", ["text=Save changes", "text=Save seats", "#id_burst"])
+def test_entries_of_the_settings_outlast_an_expired_login(teacher: Page, demo: Demo, control: str) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    teacher.get_by_label("Use quiet hours").click()
+    teacher.locator("[data-place=B1]").press("Delete")
+    entered = entries(teacher)
+    teacher.context.clear_cookies(name="sessionid")
+
+    with teacher.expect_navigation(url="**/sign-in/**"):
+        teacher.locator(control).dispatch_event("input" if control == "#id_burst" else "click")
+    sign_in_again(teacher, demo)
+
+    assert entries(teacher) == entered
+    expect(teacher.locator("[data-unsaved]:visible")).to_have_count(2)
+
+
+def test_entries_of_the_settings_are_not_passed_on_to_the_next_user(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    stored = entries(teacher)
+    teacher.locator("[data-place=B1]").press("Delete")
+    teacher.context.clear_cookies(name="sessionid")
+
+    teacher.get_by_role("button", name="Save changes").click()
+    sign_in_again(teacher, demo, "admin")
+
+    assert entries(teacher) == stored
+
+
 def test_picked_student_is_named_on_screen_and_can_be_taken_off_the_map(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat, take_off = (
