@@ -41,3 +41,8 @@ document.addEventListener("toggle", ({ target: menu }) => {
   const height = menu.querySelector(".menu__list").offsetHeight;
   document.documentElement.classList.toggle("menu-upwards", bottom + height > innerHeight && top > height);
 }, { capture: true });
+
+// Return from choosing a theme to the address as it is now. The trends change it without loading a page.
+document.getElementById("theme-form")?.addEventListener("submit", ({ target }) => {
+  target.elements.next.value = location.pathname + location.search;
+});

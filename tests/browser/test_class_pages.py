@@ -563,6 +563,18 @@ def test_changing_the_theme_keeps_unsaved_entries_and_does_not_call_them_saved(
         expect(teacher.locator("[data-unsaved]:visible")).to_have_count(2)
 
 
+def test_changing_the_theme_keeps_the_period_of_the_trends(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}trends/")
+    teacher.locator("#period-year").click()
+    teacher.wait_for_url("**/?period=year")
+    teacher.locator("header .menu summary").click()
+
+    with teacher.expect_navigation():
+        teacher.get_by_role("button", name="Dark").click()
+
+    expect(teacher.locator("#period-year")).to_have_attribute("aria-current", "page")
+
+
 def prompts(page: Page) -> list[str]:
     """Accept the browser's dialogs from now on, and collect their types."""
     shown: list[str] = []
