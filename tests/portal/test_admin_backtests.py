@@ -238,6 +238,17 @@ def test_cancelled_backtest_is_not_run_and_its_open_pages_leave(operator, classr
     assert polled["HX-Redirect"] == reverse("admin:usability_backtest_changelist")
 
 
+@pytest.mark.parametrize("step", ["save", "cancel"])
+def test_signing_in_again_after_a_step_returns_to_the_backtest(operator, classroom, wrong_answers, step):
+    address = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
+    target = reverse(f"admin:usability_backtest_{step}", args=[BackTest.objects.get().pk])
+
+    page = operator.get(reverse("admin:login"), {"next": target}, follow=True)
+
+    assert (page.request["PATH_INFO"], "Nothing was changed" in page.text) == (address, True)
+    assert BackTest.objects.exists()
+
+
 def test_backtest_that_has_ended_cannot_be_cancelled(operator, classroom, wrong_answers):
     operator.post(reverse(ADD), asked(classroom, wrong_answers))
     queue.run_next(processes=1)

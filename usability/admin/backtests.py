@@ -20,8 +20,6 @@ from django.shortcuts import render
 from django.urls import path, reverse
 from django.utils import timezone
 from django.utils.dateparse import parse_datetime
-from django.utils.decorators import method_decorator
-from django.views.decorators.http import require_POST
 from django_htmx.http import HttpResponseClientRedirect
 
 from gaia_site.admin_site.window import Window, distinct_values
@@ -234,9 +232,10 @@ class BackTestAdmin(Window):
             return HttpResponseClientRedirect(self.list_or_index_address(request))
         return render(request, "admin/usability/backtest/_state.html", _result_context(row))
 
-    @method_decorator(require_POST)
     def cancel_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """Cancel an unfinished back-test, which deletes it."""
+        if request.method != "POST":
+            return _back_after_sign_in(request, key)
         if (row := self._row_if_any(request, key)) is None:  # as after a double click
             return HttpResponseRedirect(self.list_or_index_address(request))
         if not _may_cancel(request, row):
@@ -250,9 +249,10 @@ class BackTestAdmin(Window):
         messages.success(request, f"The {row} was cancelled.")
         return HttpResponseRedirect(self.list_or_index_address(request))
 
-    @method_decorator(require_POST)
     def save_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """Save the tested parameters as a new profile version."""
+        if request.method != "POST":
+            return _back_after_sign_in(request, key)
         row = self._row(request, key)
         back = HttpResponseRedirect(reverse("admin:usability_backtest_change", args=[key]))
         if not request.user.has_perm("usability.add_detectorprofile"):
@@ -315,6 +315,12 @@ class BackTestAdmin(Window):
             return "no metrics"
         found = row.result["difference"]
         return f"{found['new']} new, {found['lost']} lost, {found['moved']} moved"
+
+
+def _back_after_sign_in(request: HttpRequest, key: UUID) -> HttpResponse:
+    """Return to the result page. After an expired login, signing in leads to the form's address, with a GET."""
+    messages.warning(request, "Nothing was changed. If you had to sign in again, repeat your last step.")
+    return HttpResponseRedirect(reverse("admin:usability_backtest_change", args=[key]))
 
 
 def _warn_of_classes_not_reached(request: HttpRequest, spec: BackTestSpec) -> None:
