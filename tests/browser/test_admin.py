@@ -339,6 +339,16 @@ def test_permission_date_and_time_pickers_have_enough_contrast_in_dark_mode(phon
         phone.keyboard.press("Escape")
 
 
+def test_back_to_a_list_does_not_restore_ticks_by_position(desk: Page) -> None:
+    desk.goto("/admin/gaia_site/apikey/")
+    desk.locator("input.action-select").first.check()
+    desk.goto("/admin/")
+
+    desk.go_back()
+
+    assert desk.locator("input.action-select:checked").count() == 0
+
+
 def test_reloading_the_page_of_a_new_key_creates_no_second_key(desk: Page) -> None:
     name = f"reloaded-{uuid.uuid4().hex[:8]}"
     desk.goto("/admin/gaia_site/apikey/add/")
