@@ -75,3 +75,16 @@ def test_history_does_not_keep_a_password_that_was_sent(
     page.reload()
 
     assert methods == {"GET"}
+
+
+def test_history_does_not_keep_a_password_that_was_sent_from_an_outdated_page(tablet: BrowserContext) -> None:
+    page = tablet.new_page()
+    page.goto("/sign-in/")
+    for field in page.locator("input[required]").all():
+        field.fill(CHOSEN)
+    tablet.clear_cookies(name="csrftoken")  # signing in in another tab replaces it
+    with page.expect_navigation():
+        page.keyboard.press("Enter")
+    expect(page.get_by_role("heading")).to_have_text("This page is out of date")
+
+    assert page.reload().request.method == "GET"
