@@ -66,7 +66,7 @@ CRAWLER = {"id": "https://x.example/crawler", "type": "SoftwareApplication"}
         ("asked_for_help", {"result": None}, ("help_request", 1.0)),
         ("initialized", {"result": None}, ("focus", 1.0)),
         ("experienced", {"result": None}, ("navigation", 1.0)),
-        ("interacted", {"result": None}, ("navigation", 1.0)),
+        ("interacted", {"result": None}, ("click", 1.0)),
     ],
 )
 def test_verb_and_result_determine_the_metric_type_and_value(

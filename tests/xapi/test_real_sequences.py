@@ -100,6 +100,20 @@ def test_pupil_who_fills_in_a_blank_every_35_seconds_is_not_hesitating() -> None
     assert interruptions(*blanks, until_s=200) == []
 
 
+def choice(at_s: float) -> list[Timed]:
+    """Return a choice, and two seconds later its right answer, without a duration."""
+    return [sent(at_s - 2, "interacted"), sent(at_s, "answered", result={"success": True})]
+
+
+def test_time_of_an_answer_without_a_duration_does_not_run_from_the_last_interaction() -> None:
+    chosen = [one for at_s in range(25, 375, 25) for one in choice(at_s)]
+    typed = [sent(at_s, "answered", result={"success": True}) for at_s in range(375, 475, 25)]
+    slowly = [one for at_s in range(460, 900, 110) for one in choice(at_s)]
+
+    assert interruptions(*chosen, *typed, until_s=470) == []
+    assert any("longer than usual" in reason for reason in interruptions(*chosen, *slowly, until_s=800))
+
+
 @pytest.mark.parametrize(("right", "reasons"), [(9, []), (5, ["3 wrong answers in a row"])])
 def test_tasks_of_ten_blanks_are_wrong_answers_only_if_several_blanks_are(
     right: int, reasons: list[str]

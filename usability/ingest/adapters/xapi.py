@@ -122,6 +122,14 @@ def _slide(statement: dict[str, Any]) -> MetricParts | LeftOut:
     return "navigation", 1.0, {}
 
 
+def _interaction(statement: dict[str, Any]) -> MetricParts:
+    """Translate "interacted". H5P sends it when a part is done, with no keys before it, so it must not end a pause.
+
+    From other content it is a click, because an answer without a duration is timed from the last navigation.
+    """
+    return "navigation" if _is_from_h5p(statement) else "click", 1.0, {}
+
+
 def _is_right(result: dict[str, Any]) -> bool | None:
     """Return `success` if present, else whether the score is good enough, or None if there is neither."""
     if "success" in result:
@@ -149,8 +157,7 @@ _TRANSLATORS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
     "suspended": _constant_metric("blur"),
     **dict.fromkeys(NAVIGATION | PLAYBACK, _constant_metric("navigation")),
     "progressed": _slide,
-    # Not a click, which would end a pause. Content sends this when a part is done, and reports no keys before it.
-    "interacted": _constant_metric("navigation"),
+    "interacted": _interaction,
 }
 
 
@@ -195,10 +202,11 @@ def _item_and_skill(statement: dict[str, Any]) -> dict[str, str]:
     return found
 
 
-def _is_from_h5p(statement: dict[str, Any], content_type: str) -> bool:
-    """Return whether this H5P content type sent the statement. H5P names its library as a category."""
+def _is_from_h5p(statement: dict[str, Any], content_type: str = "") -> bool:
+    """Return whether this H5P content type, or any, sent the statement. H5P names its library as a category."""
     categories = _as_list(statement.get("context", {}).get("contextActivities", {}).get("category"))
-    return any(one["id"].startswith(f"http://h5p.org/libraries/H5P.{content_type}-") for one in categories)
+    library = f"H5P.{content_type}-" if content_type else ""
+    return any(one["id"].startswith(f"http://h5p.org/libraries/{library}") for one in categories)
 
 
 def _type_of(activity: dict[str, Any]) -> str:
