@@ -256,11 +256,17 @@ def is_api(request: HttpRequest) -> bool:
     return request.path.startswith(API_PREFIXES)
 
 
+def _without_csrf_check(request: HttpRequest) -> HttpRequest:
+    """Keep Django's error view from parsing a form that `BoundedForms` has not seen. It ignores the verdict anyway."""
+    request.csrf_processing_done = True
+    return request
+
+
 def bad_request(request: HttpRequest, exception: Exception) -> HttpResponse:
     """Render a 400 as a problem or a page (`handler400`)."""
     if is_api(request):
         return response(from_exception(exception), request.path)
-    return defaults.bad_request(request, exception)
+    return defaults.bad_request(_without_csrf_check(request), exception)
 
 
 def permission_denied(request: HttpRequest, exception: Exception) -> HttpResponse:
@@ -278,7 +284,7 @@ def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
     with_slash = request.method in ("GET", "HEAD") and not path.endswith("/") and is_valid_path(f"{path}/")
     if with_slash and (tried is None or with_slash.route != tried.route):  # the same route would fail again
         return HttpResponseRedirect(request.get_full_path(force_append_slash=True))
-    return defaults.page_not_found(request, exception)
+    return defaults.page_not_found(_without_csrf_check(request), exception)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:

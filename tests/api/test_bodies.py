@@ -267,3 +267,19 @@ def test_form_with_too_many_escapes_is_413_before_the_csrf_check(path, piece):
         return stranger.post(path, "a=" + piece * count, "application/x-www-form-urlencoded").status_code
 
     assert (status_of(1_000), status_of(ESCAPES_LIMIT + 1)) == (403, 413)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("body", "media_type"),
+    [("a=" + "%" * (ESCAPES_LIMIT + 1), "application/x-www-form-urlencoded"), ("a", "multipart/form-data")],
+    ids=["too many escapes", "unparsable"],
+)
+@pytest.mark.parametrize(("host", "status"), [("testserver", 404), ("no host", 400)])
+def test_error_page_for_a_request_that_reaches_no_view_leaves_its_form_unread(host, status, body, media_type):
+    stranger = Client(enforce_csrf_checks=True, raise_request_exception=False)
+    stranger.cookies["csrftoken"] = "a" * 32
+
+    answer = stranger.post("/nowhere/", body, media_type, headers={"host": host})
+
+    assert (answer.status_code, hasattr(answer.wsgi_request, "_post")) == (status, False)
