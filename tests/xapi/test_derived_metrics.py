@@ -571,9 +571,9 @@ def test_playing_or_seeking_in_a_video_is_navigation(action: str) -> None:
     assert from_caliper(simple("MediaEvent", action))["metric_type"] == "navigation"
 
 
-@pytest.mark.parametrize(("given", "value"), [(7.9, 0.0), (8, 1.0)])
+@pytest.mark.parametrize(("given", "value"), [(9.1, 0.0), (9.2, 1.0)])
 def test_grade_is_right_from_80_percent(given: float, value: float) -> None:
-    assert from_caliper(graded(generated={"maxScore": 10, "scoreGiven": given}))["metric_value"] == value
+    assert from_caliper(graded(generated={"maxScore": 11.5, "scoreGiven": given}))["metric_value"] == value
 
 
 def test_grade_event_becomes_an_answer_by_the_attempts_assignee() -> None:

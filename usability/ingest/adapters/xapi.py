@@ -72,7 +72,7 @@ def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
 
 def is_good_enough(score: float, most: float) -> bool:
     """Return whether `score` out of `most` counts as a right answer."""
-    return 100 * score >= RIGHT_FROM_PERCENT * most
+    return round(100 * score, 6) >= round(RIGHT_FROM_PERCENT * most, 6)  # 100 * 9.2 is just under 920
 
 
 type MetricParts = tuple[str, float, dict[str, Any]]
