@@ -179,6 +179,14 @@ def tablet(chromium: Browser, demo: Demo) -> Iterator[BrowserContext]:
     context.close()
 
 
+def sign_in(page: Page, demo: Demo, who: str) -> None:
+    """Send the sign-in form that `page` shows, and wait for the page that follows."""
+    page.get_by_label("User name").fill(demo.logins[who]["username"])
+    page.get_by_label("Password").fill(demo.logins[who]["password"])
+    with page.expect_navigation():
+        page.get_by_role("button", name="Sign in").click()
+
+
 def signed_in(context: BrowserContext, demo: Demo, who: str) -> Page:
     """Open a page signed in as `who`. Cookies are reused after the first time, as password checks are slow."""
     page = context.new_page()
@@ -187,9 +195,7 @@ def signed_in(context: BrowserContext, demo: Demo, who: str) -> Page:
         page.goto("/")
         return page
     page.goto("/sign-in/")
-    page.get_by_label("User name").fill(demo.logins[who]["username"])
-    page.get_by_label("Password").fill(demo.logins[who]["password"])
-    page.get_by_role("button", name="Sign in").click()
+    sign_in(page, demo, who)
     page.wait_for_url(f"{demo.url}/")
     demo.cookies[who] = context.cookies()
     return page

@@ -10,7 +10,7 @@ import pytest
 from django.template.loader import render_to_string
 from playwright.sync_api import Browser, Page, Route, expect
 
-from tests.browser.conftest import Demo, signed_in
+from tests.browser.conftest import Demo, sign_in, signed_in
 from tests.browser.pages import click_in_time, until
 from tests.browser.test_accessibility import broken_rules
 from tests.browser.test_live_class import held_back
@@ -619,13 +619,6 @@ def test_settings_with_unsaved_entries_leave_without_asking_once_signed_out(
     assert shown == []
 
 
-def sign_in_again(page: Page, demo: Demo, who: str = "teacher") -> None:
-    page.get_by_label("User name").fill(demo.logins[who]["username"])
-    page.get_by_label("Password").fill(demo.logins[who]["password"])
-    with page.expect_navigation():
-        page.get_by_role("button", name="Sign in").click()
-
-
 @pytest.mark.parametrize("control", ["text=Save changes", "text=Save seats", "#id_burst"])
 def test_entries_of_the_settings_outlast_an_expired_login(teacher: Page, demo: Demo, control: str) -> None:
     teacher.goto(f"{demo.live_path}settings/")
@@ -636,7 +629,7 @@ def test_entries_of_the_settings_outlast_an_expired_login(teacher: Page, demo: D
 
     with teacher.expect_navigation(url="**/sign-in/**"):
         teacher.locator(control).dispatch_event("input" if control == "#id_burst" else "click")
-    sign_in_again(teacher, demo)
+    sign_in(teacher, demo, "teacher")
 
     assert entries(teacher) == entered
     expect(teacher.locator("[data-unsaved]:visible")).to_have_count(2)
@@ -649,7 +642,7 @@ def test_entries_of_the_settings_are_not_passed_on_to_the_next_user(teacher: Pag
     teacher.context.clear_cookies(name="sessionid")
 
     teacher.get_by_role("button", name="Save changes").click()
-    sign_in_again(teacher, demo, "admin")
+    sign_in(teacher, demo, "admin")
 
     assert entries(teacher) == stored
 
