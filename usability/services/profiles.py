@@ -6,12 +6,12 @@ an app (or all of them). The worker reads the active versions every second.
 """
 
 import datetime as dt
+import uuid
 from collections.abc import Mapping
 from typing import Any
 
 from django.core.exceptions import ValidationError
 from django.db import connection, transaction
-from django.db.models import QuerySet
 from django.utils import timezone
 
 from usability.access import person
@@ -186,12 +186,12 @@ def save_candidate(
         )
 
 
-def classes_not_reached(spec: BackTestSpec) -> QuerySet[Classroom]:
-    """Return the tested classes whose own profile overrides the candidate if it is saved for every class."""
+def classes_not_reached(spec: BackTestSpec) -> list[uuid.UUID]:
+    """Return the ids of the tested classes whose own profile overrides the candidate if it is saved for every class."""
     own = DetectorProfile.objects.filter(
         state=ProfileState.ACTIVE, app_name=spec.app_name, classroom__in=spec.classroom_ids
     )
-    return Classroom.objects.filter(pk__in=own.values("classroom"))
+    return sorted(own.values_list("classroom_id", flat=True))
 
 
 def _has_same_settings(one: DetectorProfile, other: DetectorProfile) -> bool:

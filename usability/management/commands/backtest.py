@@ -135,8 +135,7 @@ class Command(BaseCommand):
                 )
             is_for_all = "all" in options["classroom"] and len(spec.classroom_ids) != 1
             result["saved"] = self._save(spec, options["save"], is_for_all=is_for_all)
-            own = classes_not_reached(spec).order_by("pk").values_list("pk", flat=True) if is_for_all else ()
-            result["classes_not_reached"] = [str(one) for one in own]
+            result["classes_not_reached"] = list(map(str, classes_not_reached(spec))) if is_for_all else []
         self.stdout.write(json.dumps(result) if options["json"] else in_words(result))
 
     def _work(self, processes: int, limit_s: float) -> None:
