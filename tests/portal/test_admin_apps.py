@@ -101,8 +101,9 @@ def test_every_ingest_rejection_reason_has_advice():
 
     source = "".join(path.read_text() for path in (ROOT / "usability" / "ingest" / "decode").glob("*.py"))
     counted = set(re.findall(r'"((?:bad|unknown|too|not|wrong)_[a-z]+|missing|foreign_app)"', source))
+    of_standards = re.findall(r'return "(\w+)"', (ROOT / "usability" / "ingest" / "health.py").read_text())
 
-    assert {*counted, *REFUSALS.values()} == ADVICE.keys()
+    assert {*counted, *REFUSALS.values(), *of_standards} == ADVICE.keys()
 
 
 @pytest.mark.parametrize(

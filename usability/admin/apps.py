@@ -29,17 +29,29 @@ DEFAULT_SPAN = "day"
 
 # For each rejection reason, what it means and how the app's developer can fix it.
 ADVICE = {
-    "bad_body": "A whole request was refused, and counts once: it is not JSON, or not a metric, list or envelope.",
+    "bad_body": (
+        "A whole request was refused, and counts once: it is not JSON, or not a metric, list or envelope, or it "
+        "has an invalid xAPI statement, or too many statements or events. The response says where."
+    ),
     "bad_id": (
         "An id is empty or too long, or contains a space or another forbidden character, or sdk is not a version. "
         "Send ids, never text."
+    ),
+    "bad_parameter": (
+        "A whole xAPI or Caliper request was refused for its query or a header, and counts once. "
+        "Check X-Experience-API-Version, and the statementId of a PUT."
     ),
     "bad_value": "metric_value is not a number in the range for its type. An answer must be 1 or 0.",
     "foreign_app": (
         "The app_name is not the app that the key or token belongs to. Check its spelling and case. "
         "gaia.js may send such metrics again and again, and each attempt counts."
     ),
+    "id_taken": "A whole xAPI request was refused, and counts once: a different statement has the same id.",
     "missing": "A required field is missing: student_id, app_name, metric_type or metric_value.",
+    "not_for_a_token": (
+        "A whole xAPI request was refused, and counts once. With a pupil's token, the actor's account name must be "
+        "the pupil's id, the object must be an activity, and the context must name nobody else."
+    ),
     "not_json": "A metric, or a line of NDJSON, is not valid JSON in UTF-8.",
     "too_many_metrics": "A whole request was refused, and counts once. Send at most 5,000 metrics in a batch.",
     "too_new": (
@@ -49,7 +61,10 @@ ADVICE = {
     "too_old": "The time is more than 7 days in the past. Use replay_metrics --import for old records.",
     "unknown_key": "The API does not know a field or a metadata key. No field accepts free text.",
     "unknown_type": "The metric type is neither built in nor registered for this app under Apps.",
-    "wrong_content_type": "A whole request was refused, and counts once. Send it as application/json or NDJSON.",
+    "wrong_content_type": (
+        "A whole request was refused, and counts once. Send it as application/json. Metrics may also be NDJSON, "
+        "and xAPI statements multipart/mixed."
+    ),
     "wrong_type": (
         "A value has the wrong type or form, such as a string where a number is expected, a timestamp without a "
         "UTC offset, or a negative number in the metadata."

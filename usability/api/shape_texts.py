@@ -6,8 +6,9 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         {
             "metrics": "The number of metrics accepted.",
             "rejected": (
-                "The number of rejected metrics, by reason. `bad_body`, `too_many_metrics` and `wrong_content_type` "
-                "count whole requests to `usability/metrics`, of a key or token that belongs to the app. "
+                "The number of rejected metrics, by reason. `bad_body`, `bad_parameter`, `id_taken`, "
+                "`not_for_a_token`, `too_many_metrics` and `wrong_content_type` count whole requests with metrics, "
+                "xAPI statements or Caliper events, of a key or token that belongs to the app. "
                 "`foreign_app` counts a metric again each time it is sent."
             ),
             "dead_clicks": "Clicks that had no effect, as `[item, count]` for the top 20 items.",

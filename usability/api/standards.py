@@ -56,8 +56,9 @@ class StandardEndpoint(UsabilityEndpoint):
     scopes = {"POST": ("metrics:write",)}
 
     def handle_exception(self, exc: Exception) -> HttpResponseBase:
-        """Count a failure to store the request, even one in the check of the key."""
-        receiving.count_failure(exc)
+        """Count a refusal of the request or a failure to store it, even one in the check of the key."""
+        # Not `self.caller`, which would authenticate a rejected credential again and raise.
+        receiving.count_failure(exc, getattr(self.request, "_auth", None))
         return super().handle_exception(exc)
 
 

@@ -96,8 +96,33 @@ def count(decoded: Decoded, left_out: Mapping[str, int], *, app_name: str, recei
     if app_name:
         hour = hour_of(received_at)
         counts.update({(app_name, hour, HealthMeasure.REJECTED, reason): n for reason, n in left_out.items()})
-    if not counts:
-        return
+    if counts:
+        _store(counts)
+
+
+def count_standard_refusal(problem: Problem, caller_app: str, received_at: dt.datetime) -> None:
+    """Count a refused request with xAPI statements or Caliper events, if it is at fault and has a known app."""
+    if caller_app and (reason := _standard_reason(problem)):
+        _store({(caller_app, hour_of(received_at), HealthMeasure.REJECTED, reason): 1})
+
+
+def _standard_reason(problem: Problem) -> str | None:
+    """Return a fixed word for the problem. Its message and locations may quote the sender, so they are never stored."""
+    match problem.slug, problem.errors[0].loc if problem.errors else ():
+        case ("unsupported-media-type", _) | ("validation-error", ("header", "content-type")):
+            return "wrong_content_type"
+        case "validation-error", ("header" | "query", *_):
+            return "bad_parameter"
+        case "validation-error", _:
+            return "bad_body"
+        case "conflict", _:
+            return "id_taken"
+        case "permission-denied", ("body", *_):
+            return "not_for_a_token"
+    return None
+
+
+def _store(counts: Mapping[CountKey, int]) -> None:
     try:
         with connection.cursor() as cursor:
             cursor.execute(ADD_COUNTS, columns_of(counts))

@@ -8,9 +8,12 @@ from django.core.handlers.asgi import ASGIRequest
 from django.db import DataError
 from django.db import Error as DatabaseError
 from django.http import HttpRequest
+from django.utils import timezone
+from rest_framework.exceptions import APIException
 
 from gaia_site.keys import KeysUnavailable, Principal
-from gaia_site.problems import FieldError, Problem, validation
+from gaia_site.problems import FieldError, Problem, from_exception, validation
+from usability.ingest import health
 from usability.ingest.buffer import FAILURES
 from usability.ingest.copy import Encoded
 from usability.ingest.direct import Committed
@@ -53,13 +56,15 @@ def receive(body: Body, sender: Sender, request: HttpRequest) -> Receipt:
         ) from conflict
 
 
-def count_failure(error: Exception) -> None:
-    """Count the error that ended a request with statements or events, if the database is to blame.
+def count_failure(error: Exception, caller: Principal | None) -> None:
+    """Count the error that ended a request with statements or events: for the alarm, or in the app's health.
 
     A `DataError` is the sender's fault, and must not let a sender raise the alarm.
     """
     if isinstance(error, DatabaseError | KeysUnavailable) and not isinstance(error, DataError):
         _FAILED.inc()
+    elif caller is not None and isinstance(error, Problem | APIException):
+        health.count_standard_refusal(from_exception(error), caller.app_name, timezone.now())
 
 
 def publisher_for(request: HttpRequest) -> Committed | None:

@@ -123,7 +123,9 @@ class Resource(View):
             call = self._authenticate(call, extra)
             answer = self._handle(call)
         except InvalidValue as error:
-            answer = response(validation([FieldError(error.loc or ("body",), error.msg)]), request.path)
+            problem = validation([FieldError(error.loc or ("body",), error.msg)])
+            self.note_error(call, problem)
+            answer = response(problem, request.path)
         except Exception as error:  # noqa: BLE001  the edge of the request: whatever it is becomes an answer
             self.note_error(call, error)
             answer = response(from_exception(error), request.path)
@@ -152,7 +154,7 @@ class Resource(View):
     # ------------------------------------------------------------ steps
 
     def _authenticate(self, call: Call, extra: dict[str, str]) -> Call:
-        """Authenticate the caller, check the rate limit, origin and version, and return the completed call.
+        """Authenticate the caller, check the rate limit and origin, and return the completed call.
 
         Adds the rate-limit and CORS response headers to `extra`. Raises a `Problem` if a check fails.
         """
@@ -168,19 +170,12 @@ class Resource(View):
             extra |= page | {"Access-Control-Expose-Headers": EXPOSED_HEADERS}
         allowance.check()
         cors.check(principal, origin)
-        if self.is_public:
-            return call
-        if version is None:
-            raise _validation_problem(
-                ("header", versions.HEADER),
-                f"required, and must be one of {', '.join(versions.SUPPORTED)}",
-                call,
-            )
-        versions.remember(principal.subject, version)
         return call
 
     def _handle(self, call: Call) -> HttpResponse:
-        """Check the method, permissions and parameters, then call the matching `do_*` handler."""
+        """Check the version, method, permissions and parameters, then call the matching `do_*` handler."""
+        if not self.is_public:
+            _check_version(call)
         method = "GET" if call.method == "HEAD" else call.method
         allowed = self.allowed.get(method)
         if allowed is None:
@@ -221,6 +216,17 @@ class Resource(View):
         if "Access-Control-Allow-Headers" in headers:
             headers["Access-Control-Allow-Headers"] = ALLOWED_HEADERS
         return HttpResponse(status=204, headers=headers)
+
+
+def _check_version(call: Call) -> None:
+    """Require a supported version, and remember it for the caller."""
+    version = versions.parse_version(call.headers.get(versions.HEADER.lower()))
+    if version is None:
+        supported = ", ".join(versions.SUPPORTED)
+        raise _validation_problem(
+            ("header", versions.HEADER), f"required, and must be one of {supported}", call
+        )
+    versions.remember(call.caller.subject, version)
 
 
 def _call_of(request: HttpRequest) -> Call:

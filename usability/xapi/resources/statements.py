@@ -54,9 +54,9 @@ class Statements(Resource):
     }
 
     def note_error(self, call: Call | None, error: Exception) -> None:
-        """Count a failure to store statements, even one in the check of the key."""
+        """Count a refusal of statements or a failure to store them, even one in the check of the key."""
         if call is not None and call.method in WRITING:
-            receiving.count_failure(error)
+            receiving.count_failure(error, call.principal)
 
     def finish(self, call: Call | None, answer: HttpResponse) -> None:
         """Add the Consistent-Through header to a response for an authenticated caller, if it is missing.
