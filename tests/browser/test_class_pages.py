@@ -266,8 +266,7 @@ def test_back_to_the_settings_shows_what_a_co_teacher_has_saved_since(teacher: P
         for page, burst in ((teacher, "5"), (teacher.context.new_page(), "9")):
             page.goto(f"{own.live_path}settings/")
             page.get_by_label("at most at once").fill(burst)
-            page.get_by_role("button", name="Save changes").click()
-            page.wait_for_url("**/?saved=rules")
+            save(page, "Save changes")
 
         teacher.go_back()
 
@@ -291,13 +290,13 @@ def test_saving_one_part_of_the_settings_keeps_what_was_entered_in_the_others(
         teacher.locator("[data-place]:not(.seat-empty)").first.press("Delete")
         entered = entries(teacher)
 
-        save(teacher, "Pause alerts", "pause")
+        save(teacher, "Pause alerts")
         assert entries(teacher) == entered
         expect(reminders).to_have_count(2)
-        save(teacher, "Save changes", "rules")
+        save(teacher, "Save changes")
         expect(reminders).to_have_text("Your changes to the seats are not saved yet.")
         expect(teacher.locator("#seat-changes")).to_contain_text("Changes not saved")
-        save(teacher, "Save seats", "seats")
+        save(teacher, "Save seats")
 
         expect(reminders).to_have_count(0)
         expect(burst).to_have_value("7")
@@ -315,7 +314,7 @@ def test_times_of_quiet_hours_can_be_entered_only_if_they_will_be_saved(teacher:
 
         teacher.get_by_label("Use quiet hours").check()
         start.fill("12:00")
-        save(teacher, "Save changes", "rules")
+        save(teacher, "Save changes")
 
         expect(start).to_be_visible()
         expect(start).to_have_value("12:00")
@@ -327,8 +326,8 @@ def test_entries_kept_over_a_pause_do_not_overwrite_a_co_teachers_changes(teache
         for page, burst in ((teacher, "5"), (other, "9")):
             page.goto(f"{own.live_path}settings/")
             page.get_by_label("at most at once").fill(burst)
-        save(other, "Save changes", "rules")
-        save(teacher, "Pause alerts", "pause")
+        save(other, "Save changes")
+        save(teacher, "Pause alerts")
 
         teacher.get_by_role("button", name="Save changes").click()
 
@@ -347,7 +346,7 @@ def test_entries_that_were_refused_are_kept_when_another_part_is_saved(
         with teacher.expect_navigation():
             teacher.get_by_role("button", name=button).click()
 
-        save(teacher, "Pause alerts", "pause")
+        save(teacher, "Pause alerts")
 
         expect(teacher.locator("[data-unsaved]:visible")).to_have_count(1)
         expect(teacher.locator(field).first).to_have_value("99")
@@ -382,7 +381,7 @@ def test_double_tap_on_pause_alerts_does_not_resume_them(
 ) -> None:
     with demo.with_new_class() as own:
         teacher.goto(f"{own.live_path}settings/")
-        save(teacher, "Pause alerts", "pause")
+        save(teacher, "Pause alerts")
         box = teacher.get_by_role("button", name="Resume alerts").bounding_box()
         teacher.evaluate("taps = 0; addEventListener('submit', (e) => { taps += 1; e.preventDefault(); })")
         began_s = teacher.evaluate("performance.timeOrigin") / 1000
@@ -393,9 +392,10 @@ def test_double_tap_on_pause_alerts_does_not_resume_them(
         assert teacher.evaluate("taps") == taps
 
 
-def save(page: Page, button: str, part: str) -> None:
-    page.get_by_role("button", name=button).click()
-    page.wait_for_url(f"**/?saved={part}")
+def save(page: Page, button: str) -> None:
+    with page.expect_navigation():
+        page.get_by_role("button", name=button).click()
+    expect(page.get_by_text("Saved at")).to_be_visible()
 
 
 def entries(page: Page) -> dict[str, list[str]]:
@@ -421,8 +421,7 @@ def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: P
 
     expect(teacher.locator("#seat-status")).to_have_text(f"{name} sits at A{row}.")
     expect(teacher.locator("#seat-changes")).to_contain_text("Changes not saved: 1")
-    teacher.get_by_role("button", name="Save seats").click()
-    teacher.wait_for_url("**/?saved=seats")
+    save(teacher, "Save seats")
     expect(teacher.locator(f"[data-place=A{row}]")).to_have_accessible_description(name)
 
 
@@ -509,7 +508,7 @@ def test_student_refused_a_seat_that_a_co_teacher_filled_is_listed_as_not_on_the
             page.locator(f"[data-place={place}]").click()
             page.locator("[data-place]").last.click()
         wanted = teacher.locator("[data-place]").last.get_attribute("data-place")
-        save(other, "Save seats", "seats")
+        save(other, "Save seats")
 
         with teacher.expect_navigation():
             teacher.get_by_role("button", name="Save seats").click()
@@ -526,7 +525,7 @@ def test_seat_editor_of_the_widest_room_fits_a_phone_with_seats_to_tap(teacher: 
         teacher.get_by_text("Seats as a table").click()
         teacher.locator("[data-seat]").first.fill("L1")
 
-        save(teacher, "Save seats", "seats")
+        save(teacher, "Save seats")
 
         assert teacher.locator("[data-place=L1]").bounding_box()["width"] >= 44
         assert fits(teacher)
@@ -550,7 +549,7 @@ def test_changing_the_theme_keeps_unsaved_entries_and_does_not_call_them_saved(
 ) -> None:
     with demo.with_new_class() as own:
         teacher.goto(f"{own.live_path}settings/")
-        save(teacher, "Save changes", "rules")
+        save(teacher, "Save changes")
         teacher.get_by_label("at most at once").fill("17")
         teacher.locator("[data-place=B1]").press("Delete")
         entered = entries(teacher)
@@ -680,7 +679,7 @@ def test_saving_seats_returns_to_the_map_with_the_confirmation(teacher: Page, de
     teacher.goto(f"{demo.live_path}settings/")
     teacher.get_by_label("at most at once").fill("17")
 
-    save(teacher, "Save seats", "seats")
+    save(teacher, "Save seats")
 
     expect(teacher.get_by_text("Saved at")).to_be_in_viewport()
     expect(teacher.locator("[data-unsaved=rules-form]")).to_be_in_viewport()

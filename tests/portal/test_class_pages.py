@@ -468,7 +468,7 @@ def save(client, classroom, **changed):
 def test_saving_settings_creates_one_version_and_shows_its_changes(as_alice, alice, classroom):
     answer = save(as_alice, classroom)
 
-    assert answer["Location"].endswith("?saved=rules")
+    assert answer.cookies["saved"].value == "rules"
     row = DetectorProfile.objects.get()
     assert (row.alerts_per_10_min, row.alert_burst, row.created_by) == (2.0, 4, alice)
     assert row.quiet_hours == [{"days": [1, 5], "from": "15:30", "until": "07:45"}]
@@ -799,7 +799,7 @@ def test_seats_can_be_swapped_and_a_taken_seat_error_names_its_occupant(as_alice
     swapped = as_alice.post(where, {"part": "seats", "seat:s-0": "c2", "seat:s-1": "B3"})
     taken = as_alice.post(where, {"part": "seats", "seat:s-0": "D4"})
 
-    assert swapped["Location"].endswith("?saved=seats")
+    assert swapped.cookies["saved"].value == "seats"
     assert Enrollment.objects.get(student_id="s-0").seat == "C2"
     assert taken.status_code == 422
     assert taken.context["seat_error"] == ("s-0", "Seat of Bartek Wolski: seat D4 is taken by Thandi Zulu")

@@ -31,8 +31,8 @@ from usability.selectors.trends import EXPORTED_MAX, end_of
 PAUSE_MINUTES_MAX = 120
 SEAT_FIELD = "seat:"
 SEAT_BEFORE = "was:"
-# Marks the one visit that follows a save, because its address may be loaded again much later. It is not kept in the
-# session, where writing it would extend the login.
+# Names the saved part for the one visit that follows a save. It is not kept in the session, where writing it would
+# extend the login.
 SAVED_COOKIE = "saved"
 SAVED_COOKIE_AGE_S = 60
 
@@ -153,9 +153,9 @@ def settings(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """
     current = selectors.class_settings(classroom_id, who=request.user)
     if request.method == "GET":
-        is_after_save = bool(request.COOKIES.get(SAVED_COOKIE))
-        response = _render_settings(request, current, saved=request.GET.get("saved") if is_after_save else "")
-        if is_after_save:
+        saved = request.COOKIES.get(SAVED_COOKIE, "")
+        response = _render_settings(request, current, saved=saved)
+        if saved:
             response.delete_cookie(SAVED_COOKIE, path=request.path, samesite="Lax")
         return response
     if request.POST.get("part") == "seats":
@@ -315,10 +315,10 @@ def _apply_pause(request: HttpRequest, classroom_id: UUID) -> int:
 
 
 def _redirect_after_save(request: HttpRequest, part: str) -> HttpResponse:
-    response = redirect(f"{request.path}?saved={part}")
+    response = redirect(request.path)
     response.set_cookie(
         SAVED_COOKIE,
-        "1",
+        part,
         max_age=SAVED_COOKIE_AGE_S,
         path=request.path,
         samesite="Lax",
