@@ -41,10 +41,6 @@ class PersonForm(UserChangeForm):
         values += [user.is_active, user.is_staff, user.is_superuser]
         values += [sorted(rows.values_list("pk", flat=True)) for rows in (user.groups, user.user_permissions)]
         self.initial["opened"] = hashlib.sha256(repr(values).encode()).hexdigest()
-        # After Back, a browser would refill the old entries beside the new value of `opened`.
-        for field in self.fields.values():
-            widget = getattr(field.widget, "widget", field.widget)  # the admin wraps those of relations
-            widget.attrs["autocomplete"] = "off"
 
     def clean(self) -> dict[str, Any]:
         """Reject the form if the user has changed since the page was opened."""

@@ -736,6 +736,19 @@ def test_back_to_a_saved_class_does_not_remove_the_next_students(as_admin: Page,
         assert as_admin.locator("[name=enrollments-5-ended_on]").input_value() == ""
 
 
+def test_back_to_a_saved_class_shows_what_somebody_else_has_saved_since(as_admin: Page, demo: Demo) -> None:
+    with demo.with_new_class() as own:
+        for page, subject in ((as_admin, "Mine"), (as_admin.context.new_page(), "Theirs")):
+            page.goto(f"/admin/usability/classroom/{own.classroom_id}/change/")
+            page.locator("[name=subject]").fill(subject)
+            with page.expect_navigation(url="**/classroom/"):
+                page.locator("[name=_save]").click()
+
+        as_admin.go_back()
+
+        assert as_admin.locator("[name=subject]").input_value() == "Theirs"
+
+
 def test_backtest_is_requested_run_by_a_worker_and_saved_as_a_profile(as_admin: Page, demo: Demo) -> None:
     heard = refusals(as_admin)
     demo.answers(demo.student_ids[10], [0, 0, 0, 0, 0, 1])

@@ -58,12 +58,10 @@ class NamedFormSet(forms.BaseInlineFormSet):
     """An inline formset that labels its fields, since screen readers do not use column headings as labels."""
 
     def add_fields(self, form: forms.ModelForm, index: int | None) -> None:
-        """Give each field its column's name as `aria-label`, and keep the browser from refilling it."""
+        """Give each field its column's name as `aria-label`."""
         super().add_fields(form, index)
         for bound in form:
             bound.field.widget.attrs["aria-label"] = bound.label
-            # After Back, a browser refills by position. A removed row's tick on *Delete* would go to the next row.
-            getattr(bound.field.widget, "widget", bound.field.widget).attrs["autocomplete"] = "off"
 
     def clean(self) -> None:
         """Report a row that no longer exists. Django puts that error on the hidden id, where nobody sees it."""
