@@ -84,8 +84,12 @@ def set_up(request: HttpRequest) -> HttpResponse:
 
 @private_page
 def scan(request: HttpRequest) -> HttpResponse:
-    """Show the offered secret, and enrol it once the user enters a valid code."""
+    """Show the offered secret, and enrol it once the user enters a valid code. *Cancel* ends the offer."""
     sealed, offered_s = request.session.get(OFFER, ("", 0))
+    if "cancel" in request.POST:
+        if sealed:
+            request.session[OFFER] = [sealed, 0]  # expired, so that another tab can still say what happened
+        return redirect("account:second-factor")
     secret = codes.secret_of(sealed)
     if secret is None or time.time() - offered_s > OFFERED_FOR_S:
         if sealed and request.method == "POST":

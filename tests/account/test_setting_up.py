@@ -92,6 +92,16 @@ def test_code_for_an_expired_secret_is_not_answered_with_the_old_devices_confirm
     assert ("On since" in page.text, "was not set up" in page.text) == (False, True)
 
 
+def test_cancelled_secret_is_neither_shown_again_nor_accepted(as_ada):
+    phone = scan(as_ada)
+
+    assert as_ada.post(f"{FACTOR}scan/", {"cancel": ""})["Location"] == FACTOR
+
+    assert as_ada.get(f"{FACTOR}scan/")["Location"] == FACTOR
+    assert "was not set up" in as_ada.post(f"{FACTOR}scan/", {"code": phone.code()}).text
+    assert not SecondFactor.objects.exists()
+
+
 def test_setup_ends_the_users_other_sessions_and_cookie_copies_only(as_ada, admin_client):
     other, copy = halfway(), copy_of(as_ada)
 

@@ -41,6 +41,12 @@ def test_teacher_sets_up_a_second_factor_and_signs_in_with_it(tablet: BrowserCon
     page.get_by_role("link", name="Set up").click()
     check(page, "Set up a second factor")
     go_on(page, "Continue", Password=teacher["password"])
+    go_on(page, "Cancel")
+    check(page, "Second factor")
+    page.go_back()
+    check(page, "Second factor")  # and not the cancelled key
+    page.get_by_role("link", name="Set up").click()
+    go_on(page, "Continue", Password=teacher["password"])
     go_on(page, "Turn on", Code="wrong")
     page.get_by_role("alert").wait_for()
     check(page, "Scan with your app")
