@@ -69,6 +69,18 @@ def test_invitation_link_sets_a_password_only_once(as_ada, ben):
     ]
 
 
+def test_inviting_again_keeps_the_first_link_valid_until_either_is_used(as_ada, ben, monkeypatch):
+    """Reloading the page with the link invites again, perhaps after the admin has sent the first."""
+    first = link_for(as_ada, ben)
+    later = PasswordResetTokenGenerator()._now() + dt.timedelta(minutes=1)
+    monkeypatch.setattr(PasswordResetTokenGenerator, "_now", lambda _self: later)
+    second = link_for(as_ada, ben)
+
+    assert second != first
+    assert "is set" in choose(first).text
+    assert not opens(second)
+
+
 def test_responses_with_an_invitation_link_are_not_cacheable(as_ada, ben):
     answers = [invite(as_ada, ben), invite(as_ada, ben, User.objects.get(username="ada"))]
     answers.append(Client().post(PAGE, {"code": link_for(as_ada, ben)}))
