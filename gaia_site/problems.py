@@ -6,6 +6,7 @@ add new ones, but never rename one.
 """
 
 import logging
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from django.core.exceptions import PermissionDenied, RequestDataTooBig, Suspicio
 from django.db import DataError, InterfaceError, OperationalError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.http.multipartparser import MultiPartParserError
+from django.template.loader import render_to_string
 from django.urls import is_valid_path
 from django.views import csrf, defaults
 from psycopg_pool import PoolTimeout
@@ -30,6 +32,7 @@ MEDIA_TYPE = "application/problem+json"
 LOAD_ANEW = {"HX-Refresh": "true"}  # makes htmx reload, instead of swapping a whole page into a fragment
 API_PREFIXES = ("/api/", "/xapi/")
 PATH_SAFE = "/:@!$&'()*+,;="  # RFC 3986, section 3.3
+_PASSWORD_FORMS = re.compile(r"/(sign-in|account|admin/(login|password_change|auth/user/(add|.+/password)))/")
 
 type Location = tuple[str | int, ...]
 
@@ -287,14 +290,18 @@ def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
     return defaults.page_not_found(_without_csrf_check(request), exception)
 
 
+def failure_page(template: str, method: str | None, path: str) -> str:
+    """Render the page of a 500 or 503. The form may be unread, so only its address tells whether it has a password."""
+    return render_to_string(template, {"is_password_sent": method == "POST" and _PASSWORD_FORMS.match(path)})
+
+
 def server_error(request: HttpRequest) -> HttpResponse:
     """Render a 500, or a 503 in a database outage, as a problem or a page (`handler500`). Django logs the error."""
     is_outage = isinstance(sys.exception(), OperationalError | InterfaceError)
     problem = _no_database() if is_outage else Problem("internal-error")
     if is_api(request):
         return response(problem, request.path)
-    page = defaults.server_error(request)
-    page.status_code = problem.status
+    page = HttpResponse(failure_page("500.html", request.method, request.path), status=problem.status)
     if problem.retry_after_s is not None:
         page["Retry-After"] = problem.retry_after_s
     return page

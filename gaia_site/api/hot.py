@@ -22,7 +22,6 @@ from django.conf import settings
 from django.db import Error as DatabaseError
 from django.http import HttpRequest, HttpResponse
 from django.http.request import split_domain_port, validate_host
-from django.template.loader import render_to_string
 from django.urls.converters import UUIDConverter
 from rest_framework.serializers import Serializer
 
@@ -43,6 +42,7 @@ from gaia_site.problems import (
     FieldError,
     Problem,
     Rendered,
+    failure_page,
     from_exception,
     invalid,
     nothing_here,
@@ -212,7 +212,7 @@ class Hot:
         except ClientGone:
             return
         except Problem as problem:
-            await _reject_early(send, problem, path, headers)
+            await _reject_early(send, problem, scope, headers)
 
     def _route(self, method: str, path: str) -> tuple[Route | None, dict[str, str]]:
         exact = self._exact.get((method, path.removesuffix("/")))
@@ -548,18 +548,16 @@ async def _preflight(route: Route, headers: Mapping[str, str]) -> HotResponse:
     return HotResponse(204, headers={"Allow": f"{route.method}, OPTIONS"} | allowed)
 
 
-async def _reject_early(send: Send, problem: Problem, path: str, headers: Mapping[str, str]) -> None:
+async def _reject_early(send: Send, problem: Problem, scope: Scope, headers: Mapping[str, str]) -> None:
     """Send a problem that was raised before authentication.
 
     Overload is no secret, so any origin may read that response, and a browser gets an HTML page for it.
     """
-    is_busy = problem.slug == "overloaded"
+    path, is_busy = scope["path"], problem.slug == "overloaded"
     if is_busy and not path.startswith(API_PREFIXES) and "text/html" in headers.get("accept", ""):
         html_headers = {"Content-Type": "text/html; charset=utf-8"}
-        await _send(
-            send,
-            HotResponse(503, render_to_string("503.html").encode(), render(problem).headers | html_headers),
-        )
+        page = failure_page("503.html", scope["method"], path)
+        await _send(send, HotResponse(503, page.encode(), render(problem).headers | html_headers))
     else:
         await _send_problem(send, problem, path, cors.outage_headers() if is_busy else None)
 

@@ -762,6 +762,17 @@ async def test_overload_is_an_html_page_for_browsers_and_a_cors_readable_problem
     assert is_page or headers[b"access-control-allow-origin"] == b"*"
 
 
+@pytest.mark.parametrize(("path", "is_cleared"), [("/sign-in/", True), ("/sign-out/", False)])
+async def test_overload_page_clears_only_a_password_form_from_the_history(path, is_cleared):
+    busy = AsyncMock(side_effect=Problem("overloaded"))
+    scope = {"method": "POST", "path": path, "headers": [(b"accept", b"text/html")]}
+    call = ApplicationCommunicator(hot.Hot(busy, (), asyncio.Event()), scope)
+
+    await call.receive_output(10)
+
+    assert (b"password_sent.js" in (await call.receive_output(10))["body"]) is is_cleared
+
+
 async def test_hot_route_is_429_over_the_rate_limit(one_a_window):
     assert await statuses("/hot", b"", b"", headers=[(b"authorization", b"Bearer k")]) == [200, 429]
 

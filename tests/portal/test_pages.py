@@ -400,6 +400,32 @@ def test_error_pages_tell_the_user_what_to_do(rf, answer_of, words):
     assert words in answer_of(rf.get("/")).content.decode()
 
 
+@pytest.mark.parametrize(
+    ("method", "page", "args", "is_cleared"),
+    [
+        ("post", "portal:sign-in", [], True),
+        ("post", "admin:login", [], True),
+        ("post", "account:password", [], True),
+        ("post", "account:invitation", [], True),
+        ("post", "account:set-up", [], True),
+        ("post", "account:new-codes", [], True),
+        ("post", "account:turn-off", [], True),
+        ("post", "admin:password_change", [], True),
+        ("post", "admin:auth_user_add", [], True),
+        ("post", "admin:auth_user_password_change", [7], True),
+        ("get", "portal:sign-in", [], False),
+        ("post", "portal:sign-out", [], False),
+        ("post", "admin:auth_user_change", [7], False),
+    ],
+)
+def test_500_page_clears_only_a_password_form_from_the_history(rf, method, page, args, is_cleared):
+    """The page says to reload it, which must still send any other form again."""
+    request = getattr(rf, method)(reverse(page, args=args))
+
+    assert ("password_sent.js" in problems.server_error(request).text) is is_cleared
+    assert not hasattr(request, "_post")
+
+
 def test_my_classes_says_of_an_empty_class_that_it_has_no_pupils(as_alice, classroom):
     filled = as_alice.get(reverse("portal:classes")).text
     classroom.enrollments.all().delete()
