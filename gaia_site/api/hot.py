@@ -559,7 +559,11 @@ async def _reject_early(send: Send, problem: Problem, scope: Scope, headers: Map
         page = failure_page("503.html", scope["method"], path)
         await _send(send, HotResponse(503, page.encode(), render(problem).headers | html_headers))
     else:
-        await _send_problem(send, problem, path, cors.outage_headers() if is_busy else None)
+        extra = cors.outage_headers() if is_busy else {}
+        if path.startswith("/xapi/"):  # xAPI requires its version in every response
+            is_second = headers.get("x-experience-api-version", "").startswith("2.0")
+            extra["X-Experience-API-Version"] = "2.0.0" if is_second else "1.0.3"
+        await _send_problem(send, problem, path, extra)
 
 
 async def _send_problem(

@@ -773,6 +773,25 @@ async def test_overload_page_clears_only_a_password_form_from_the_history(path, 
     assert (b"password_sent.js" in (await call.receive_output(10))["body"]) is is_cleared
 
 
+@pytest.mark.parametrize("slug", ["overloaded", "payload-too-large"])
+@pytest.mark.parametrize(
+    ("path", "requested", "version"),
+    [
+        ("/xapi/statements", b"1.0.1", b"1.0.3"),
+        ("/xapi/statements", b"2.0", b"2.0.0"),
+        ("/xapi/about", b"", b"1.0.3"),
+        ("/api/v1/tasks", b"2.0.0", None),
+    ],
+)
+async def test_early_refusal_names_the_xapi_version_at_the_record_store(slug, path, requested, version):
+    scope = {"method": "POST", "path": path, "headers": [(b"x-experience-api-version", requested)]}
+    call = ApplicationCommunicator(hot.Hot(AsyncMock(side_effect=Problem(slug)), (), asyncio.Event()), scope)
+
+    head = await call.receive_output(10)
+
+    assert dict(head["headers"]).get(b"x-experience-api-version") == version
+
+
 async def test_hot_route_is_429_over_the_rate_limit(one_a_window):
     assert await statuses("/hot", b"", b"", headers=[(b"authorization", b"Bearer k")]) == [200, 429]
 
