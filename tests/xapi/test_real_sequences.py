@@ -122,3 +122,21 @@ def test_tasks_of_ten_blanks_are_wrong_answers_only_if_several_blanks_are(
     tasks = [sent(at_s, "answered", by="Blanks", result=score) for at_s in (20, 45, 70)]
 
     assert [one.split(" on ")[0] for one in interruptions(*tasks, until_s=100)] == reasons
+
+
+def checked(at_s: float, *, is_right: bool = True, after_s: float = 1, **result: Any) -> list[Timed]:
+    """Return a choice in an H5P Multiple Choice, and its check `after_s` later. In a Column, it has no duration."""
+    return [
+        sent(at_s - after_s, "interacted", by="MultiChoice"),
+        sent(at_s, "answered", by="MultiChoice", result={"success": is_right, **result}),
+    ]
+
+
+@pytest.mark.parametrize("later", [{"after_s": 8}, {"duration": "PT19S"}])
+def test_steady_pupil_is_not_slow_compared_with_the_time_from_an_h5p_choice_to_its_check(
+    later: dict[str, Any],
+) -> None:
+    column = [one for at_s in range(20, 180, 20) for one in checked(at_s)]
+    afterwards = [one for at_s in range(180, 280, 20) for one in checked(at_s, **later)]
+
+    assert interruptions(*column, *afterwards, until_s=300) == []

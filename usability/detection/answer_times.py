@@ -4,7 +4,7 @@ from statistics import median
 
 import msgspec
 
-from usability.detection.kinds import MetricType
+from usability.detection.kinds import WITHIN_ITEM, MetricType
 from usability.detection.observations import Observation
 from usability.detection.packing import digest, encoded
 
@@ -26,9 +26,12 @@ class AnswerClock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     from_ms: int = 0
 
     def after(self, observation: Observation) -> AnswerClock:
-        """Return the clock after an observation of a type in `LISTENS`. A blur resets it to unknown."""
-        is_blur = observation.metric_type == MetricType.BLUR
-        return AnswerClock(0 if is_blur else max(self.from_ms, observation.at_ms))
+        """Return the clock after an observation of a type in `LISTENS`. A blur resets it to unknown.
+
+        So does a step within an item: the time from there to the answer is only the last part of the work.
+        """
+        is_unknown = observation.metric_type == MetricType.BLUR or observation.element == WITHIN_ITEM
+        return AnswerClock(0 if is_unknown else max(self.from_ms, observation.at_ms))
 
     def took_ms(self, answer: Observation) -> int | None:
         """Return the answer's duration as reported by the app, else as measured here, or None if unknown."""

@@ -38,6 +38,9 @@ BLUR = MetricType.BLUR.value
 COMPLETION = MetricType.COMPLETION.value
 HELP_REQUEST = MetricType.HELP_REQUEST.value
 
+WITHIN_ITEM = "within-item"
+"""The `element` of a navigation that is a step in the work on an item, and so does not show when that work began."""
+
 
 class SignalFamily(StrEnum):
     """What kind of behaviour a signal is about; at most one episode is open per family."""

@@ -58,7 +58,7 @@ class PaceDropState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class PaceDrop(Detector[PaceDropState, PaceDropParams]):
     name = "pace_drop"
-    version = 5
+    version = 6
     family = SignalFamily.PACE
     listens = LISTENS
     quiet_on = frozenset({MetricType.NAVIGATION})

@@ -55,7 +55,7 @@ class ShiftState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Shift(Detector[ShiftState, ShiftParams]):
     name = "shift"
-    version = 3
+    version = 4
     family = SignalFamily.PACE
     listens = LISTENS
     quiet_on = frozenset({MetricType.NAVIGATION})

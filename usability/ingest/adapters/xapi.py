@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
+from usability.detection.kinds import WITHIN_ITEM
 from usability.ingest.adapters.ids import item_id, last_part, student_id
 from usability.ingest.decode import APP_NAME_LIMIT, NUMBER_LIMIT, is_id
 from usability.xapi import values
@@ -125,9 +126,10 @@ def _slide(statement: dict[str, Any]) -> MetricParts | LeftOut:
 def _interaction(statement: dict[str, Any]) -> MetricParts:
     """Translate "interacted". H5P sends it when a part is done, with no keys before it, so it must not end a pause.
 
-    From other content it is a click, because an answer without a duration is timed from the last navigation.
+    Nor may an answer without a duration be timed from it, as it is from other navigation. From other content it is
+    a click.
     """
-    return "navigation" if _is_from_h5p(statement) else "click", 1.0, {}
+    return ("navigation", 1.0, {"element": WITHIN_ITEM}) if _is_from_h5p(statement) else ("click", 1.0, {})
 
 
 def _is_right(result: dict[str, Any]) -> bool | None:
