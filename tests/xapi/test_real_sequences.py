@@ -140,3 +140,15 @@ def test_steady_pupil_is_not_slow_compared_with_the_time_from_an_h5p_choice_to_i
     afterwards = [one for at_s in range(180, 280, 20) for one in checked(at_s, **later)]
 
     assert interruptions(*column, *afterwards, until_s=300) == []
+
+
+def test_pupil_who_is_stuck_on_the_last_task_of_an_h5p_column_is_reported() -> None:
+    """Once all its tasks were tried, a Column sends its total after every answer."""
+    total = {"score": {"raw": 4, "max": 5}}
+    tries = [
+        one
+        for at_s in (20, 35, 50)
+        for one in (*checked(at_s, is_right=False), sent(at_s, "completed", by="Column", result=total))
+    ]
+
+    assert [one.split(" on ")[0] for one in interruptions(*tries, until_s=90)] == ["3 wrong answers in a row"]

@@ -108,8 +108,16 @@ def _attempt(statement: dict[str, Any]) -> MetricParts | LeftOut:
 
 
 def _completion(statement: dict[str, Any]) -> MetricParts:
-    """Translate "completed", which means that all the content was attempted, successfully or not."""
-    is_right = _is_right(statement.get("result", {}))
+    """Translate "completed", which means that all the content was attempted, successfully or not.
+
+    An H5P Column repeats it after every further answer, so it needs full marks: the tasks that are already right
+    would otherwise end each run of wrong answers on the last one.
+    """
+    result = statement.get("result", {})
+    is_right = _is_right(result)
+    if is_right and _is_from_h5p(statement, "Column"):
+        score = result.get("score", {})
+        is_right = score.get("raw", 0) >= score.get("max", 0)
     return "completion", 1.0, {} if is_right is None else {"correct": is_right}
 
 
