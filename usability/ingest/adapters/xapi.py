@@ -100,11 +100,14 @@ def _answer_or_total(statement: dict[str, Any]) -> MetricParts | LeftOut:
 def _attempt(statement: dict[str, Any]) -> MetricParts | LeftOut:
     """Translate "attempted", which is an answer only if `result.success` is set.
 
-    Courses also send this verb when they start, sometimes with the score so far.
+    Courses also send this verb when they start, sometimes with the score so far. H5P sends it when a set shows
+    its next question, and without a parent when a page has loaded, even if the task is far down that page.
     """
-    if "success" not in statement.get("result", {}):
-        return LeftOut("no_success", "this verb counts as an answer only with result.success")
-    return _answer(statement)
+    if "success" in statement.get("result", {}):
+        return _answer(statement)
+    if _is_from_h5p(statement) and statement["context"]["contextActivities"].get("parent"):
+        return "navigation", 1.0, {}
+    return LeftOut("no_success", "this verb counts as an answer only with result.success")
 
 
 def _completion(statement: dict[str, Any]) -> MetricParts:
