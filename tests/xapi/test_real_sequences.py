@@ -175,3 +175,22 @@ def test_pupil_who_never_answers_the_next_h5p_question_is_idle() -> None:
 
 def test_pupil_who_reads_a_page_with_an_h5p_task_on_it_is_not_idle() -> None:
     assert interruptions(sent(1, "attempted", by="MultiChoice"), until_s=600) == []
+
+
+def is_guessing(*answers: tuple[float, float]) -> bool:
+    """Return whether wrong answers, given as (second, reported duration), are reported as guesses."""
+    tries = [
+        sent(at_s, "answered", result={"success": False, "duration": f"PT{took_s}S"})
+        for at_s, took_s in answers
+    ]
+    return any("wrong and fast" in reason for reason in interruptions(*tries, until_s=120))
+
+
+def test_quick_retries_are_guesses_although_the_duration_of_h5p_runs_on() -> None:
+    assert is_guessing((20, 12), (23.2, 15), (26, 18), (29.4, 21), (32, 24))
+    assert not is_guessing((20, 12), (30, 22), (40, 32), (50, 42), (60, 52))
+
+
+@pytest.mark.parametrize("gap_s", [0.01, 0.3, 2])
+def test_slow_answers_that_arrive_in_quick_succession_are_not_guesses(gap_s: float) -> None:
+    assert not is_guessing(*((20 + place * gap_s, 15) for place in range(5)))

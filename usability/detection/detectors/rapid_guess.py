@@ -1,9 +1,10 @@
 """rapid_guess: wrong answers given too fast to have been worked out.
 
 Rule: at least `wrong` (3) of the last `clip` (5) answers are wrong and took less than `fast_s` (5 s). The
-time is the app's `duration_ms`, else the time since the student's previous answer. Four make the signal
-strong. It is cleared when fewer than `wrong` - 1 of them remain in the clip, or after `forget_s` (300 s)
-without an answer.
+time is the app's `duration_ms`, else the time since the student's previous answer. The latter also
+applies if the duration runs from the same moment as the previous answer's, as H5P's does over retries. Four make
+the signal strong. It is cleared when fewer than `wrong` - 1 of them remain in the clip, or after `forget_s`
+(300 s) without an answer.
 Source: the clips of five actions and the 5 s limit of the gaming detector of Paquette, de Carvalho and Baker
 2014, as used in Lumilo. Answers that the app marks as `similar` to the previous one are counted in the
 evidence.
@@ -20,6 +21,8 @@ from usability.detection.observations import Observation
 from usability.detection.run_of_answers import RunOfAnswers
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import on_item, say
+
+SAME_START_MS = 1_000  # allows for the network, since the store dates answers that have no timestamp
 
 
 class RapidGuessParams(Params, frozen=True, kw_only=True):
@@ -46,11 +49,12 @@ class RapidGuessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_ms: int = 0
     since_ms: int = 0
     is_raised: bool = False
+    last_duration_ms: int = 0  # as reported with the last answer, or 0
 
 
 class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
     name = "rapid_guess"
-    version = 4
+    version = 5
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.ANSWER})
     State = RapidGuessState
@@ -80,6 +84,7 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
             if is_raised
             else 0,
             is_raised=is_raised,
+            last_duration_ms=observation.duration_ms or 0,
         )
         if is_raised:
             return after, (self._signal(after, fast_wrong, params),)
@@ -147,10 +152,15 @@ def _took_ms(state: RapidGuessState, observation: Observation) -> float:
     Without `duration_ms`, it is unknown for the first answer and for near-simultaneous answers, which come
     from a quiz that was submitted all at once.
     """
-    if observation.duration_ms is not None:
-        return observation.duration_ms
-    took_ms = observation.at_ms - state.last_ms
-    return took_ms if state.last_ms and took_ms >= TOGETHER_MS else float("inf")
+    gap_ms = observation.at_ms - state.last_ms
+    has_gap = state.last_ms and gap_ms >= TOGETHER_MS
+    if observation.duration_ms is None:
+        return gap_ms if has_gap else float("inf")
+    if has_gap and state.last_duration_ms:
+        grown_ms = observation.duration_ms - state.last_duration_ms
+        if abs(grown_ms - gap_ms) <= min(SAME_START_MS, gap_ms / 2):  # the app's clock was not restarted
+            return gap_ms
+    return observation.duration_ms
 
 
 DETECTOR = RapidGuess()
