@@ -17,8 +17,9 @@ from enum import StrEnum
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
+import redis.asyncio
 from dotenv import load_dotenv
 from dotenv.parser import parse_stream
 from psycopg import ProgrammingError
@@ -215,11 +216,25 @@ def _database_url(text: str) -> str:
 
 
 def _broker_url(text: str) -> str:
+    """Validate a Redis URL without connecting.
+
+    redis-py passes the query's options to each new connection, where an unknown one raises a TypeError that
+    no caller takes for an outage. Others change the types of its replies.
+    """
     parts = urlsplit(text)
     _ = parts.port  # raises if part of an unencoded password was parsed as the port
     if parts.scheme != "unix" and "@" in parts.path + parts.fragment:
         raise ValueError(text)
-    return _url_with_scheme("redis", "rediss", "unix")(text)
+    url = _url_with_scheme("redis", "rediss", "unix")(text)
+    try:
+        redis.ConnectionPool.from_url(url).make_connection()
+        redis.asyncio.ConnectionPool.from_url(url).make_connection()  # type: ignore[no-untyped-call]
+    except (TypeError, AttributeError, redis.RedisError) as error:
+        raise ValueError(text) from error
+    options = dict(parse_qsl(parts.query))
+    if options.get("protocol", "2") != "2" or options.keys() & {"decode_responses", "legacy_responses"}:
+        raise ValueError(text)
+    return url
 
 
 def _matching(pattern: str) -> Callable[[str], str]:
@@ -237,7 +252,11 @@ ADDRESS = Kind(_address, "HOST:PORT")
 FOLDER = Kind(lambda text: Path(_matching(r"(?s)[^~].*")(text)), "a folder, written without `~`")
 SECRET = Kind(_matching(r"[^\s]{32,}"), "at least 32 characters without a space")
 DATABASE = Kind(_database_url, "postgresql://USER:PASSWORD@HOST:PORT/NAME, percent-encoded")
-BROKER = Kind(_broker_url, "redis://HOST:PORT/0, rediss://… or unix:///SOCKET?db=0, percent-encoded")
+BROKER = Kind(
+    _broker_url,
+    "redis://HOST:PORT/0, rediss://… or unix:///SOCKET?db=0, percent-encoded, with redis-py's connection options "
+    "(ssl_… only with rediss://; not protocol=3, decode_responses or legacy_responses)",
+)
 
 
 def _variable(name: str, kind: Kind, default: str | None, purpose: str, *, secret: bool = False) -> Any:

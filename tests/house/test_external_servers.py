@@ -323,6 +323,44 @@ def test_unescaped_url_password_is_rejected_without_being_shown(
 @pytest.mark.parametrize(
     "url",
     [
+        "redis://:hush@broker/0?ssl_ca_certs=ca.pem",
+        "redis://:hush@broker/0?ssl=true",
+        "rediss://:hush@broker/0?sslrootcert=ca.pem",
+        "rediss://:hush@broker/0?ssl_cert_reqs=CERT_REQUIRED",
+        "rediss://:hush@broker/0?ssl_validate_ocsp=false",  # which only the blocking client knows
+        "redis://:hush@broker/0?socket_timeout=soon",
+        "redis://:hush@broker/0?protocol=3",
+        "redis://:hush@broker/0?decode_responses=true",
+        "redis://:hush@broker/0?legacy_responses=false",
+    ],
+)
+def test_redis_url_with_an_option_that_would_break_a_client_is_rejected(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDIS_URL", url)
+
+    with pytest.raises(SettingError, match=r"REDIS_URL .* options") as refusal:
+        env.load(tmp_path)
+
+    assert "hush" not in "".join(traceback.format_exception(refusal.value))
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "rediss://gaia:a%40b@broker/3?ssl_ca_certs=ca.pem&ssl_exclude_verify_flags=VERIFY_X509_STRICT",
+        "rediss://broker?ssl_certfile=gaia.pem&ssl_keyfile=gaia.key&ssl_cert_reqs=required",
+        "redis://broker/0?protocol=2&health_check_interval=30",
+        "unix:///run/redis.sock?db=1",
+    ],
+)
+def test_redis_url_with_connection_options_is_accepted(url: str) -> None:
+    assert env.BROKER.parse(url) == url
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
         "postgresql:///gaia?host=/run/a@b",
         "postgresql://gaia@/gaia?host=db,@abstract",
         "postgresql://db,%40abstract/gaia",
