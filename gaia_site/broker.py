@@ -19,7 +19,8 @@ PUBLISHER_KEPT_S = 30.0
 """How long the channel layer publishes through one connection before it opens another.
 
 A demoted primary keeps its connections open and accepts a message without passing it on, so no error tells a
-publisher of a failover. A subscriber can stay, because a replica delivers what its primary publishes.
+publisher of a failover. A subscriber can stay while it hears its probes, because a replica delivers what its
+primary publishes.
 """
 
 ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended, ReadOnlyError))
@@ -44,6 +45,13 @@ class LayerParser(DefaultParser):  # type: ignore[misc, valid-type]
     reconnect subscribes again.
     """
 
+    _outdated_before_s = float("-inf")
+
+    @classmethod
+    def renew_subscribers(cls) -> None:
+        """Have this process's subscribers reconnect, since the address may lead to another server by now."""
+        cls._outdated_before_s = time.monotonic()
+
     def on_connect(self, connection: Any) -> None:
         """Note when the connection was opened."""
         super().on_connect(connection)
@@ -57,6 +65,8 @@ class LayerParser(DefaultParser):  # type: ignore[misc, valid-type]
 
     async def read_response(self, *args: Any, **kwargs: Any) -> Any:
         """Read one response. The caller's timeout arrives as a cancellation, so a TimeoutError is the kernel's."""
+        if kwargs.get("push_request") and self._opened_s < self._outdated_before_s:
+            raise Ended("the address may lead to another server by now")
         try:
             response = await super().read_response(*args, **kwargs)
         except TimeoutError as error:

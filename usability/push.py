@@ -20,7 +20,7 @@ from django.db import transaction
 from prometheus_client import Counter
 from redis.exceptions import RedisError
 
-from gaia_site.broker import new_channel_in
+from gaia_site.broker import LayerParser, new_channel_in
 from gaia_site.telemetry import RetryLog
 
 if TYPE_CHECKING:
@@ -34,6 +34,7 @@ GROUP = "classroom.hints"
 Hints are rare: changes to alerts and settings cause them, but metrics do not.
 """
 PROBE_EVERY_S = 2.0
+RENEW_AFTER_PROBES = 3
 SEND_TIMEOUT_S = 1.0
 BACKOFF_S = 10.0
 HINTS = Counter("gaia_usability_hints_total", "Hints sent to classroom sockets", ["outcome"])
@@ -118,6 +119,8 @@ class HintSubscriber:
             if self.is_broker_down:
                 # No command need have failed: a replica accepts a hint, but does not pass it to its primary.
                 losses.warn()
+                if self._missed_probes % RENEW_AFTER_PROBES == 0:
+                    LayerParser.renew_subscribers()
             if self._joined.is_set():
                 with suppress(OSError, RedisError):
                     # The in-memory layer expires group members after a day. With Redis, adding a member again

@@ -163,6 +163,29 @@ async def test_hints_move_to_the_new_primary_while_the_old_one_still_accepts_the
         await get_channel_layer().flush()
 
 
+async def test_subscriber_moves_to_the_new_primary_if_the_old_one_passes_nothing_on(
+    settings: Any, own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(push, "PROBE_EVERY_S", 0.05)
+    monkeypatch.setattr(broker, "PUBLISHER_KEPT_S", 0.2)
+    with closing(RedisRelay()) as address:
+        new_primary, address._to = address._to, parse_url(own_redis.url)
+        login = new_primary.get("username", "default")
+        own_redis.client.execute_command("ACL", "SETUSER", login, "on", "nopass", "&*", "+@all")
+        use_redis_at(address.url, settings)
+        subscriber = push.HintSubscriber(lambda _: None)
+        await until_subscribed(own_redis)
+
+        address._to = new_primary
+
+        await until(lambda: not own_redis.client.pubsub_channels())
+        await until(lambda: not subscriber.is_broker_down)
+        for task in subscriber._tasks:
+            task.cancel()
+        await asyncio.wait(subscriber._tasks)
+        await get_channel_layer().flush()
+
+
 async def test_subscriber_rejoins_its_expired_group_on_the_in_memory_layer(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
