@@ -6,7 +6,11 @@ import ssl
 import time
 import uuid
 from collections import defaultdict
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -15,11 +19,13 @@ from asgiref.sync import sync_to_async
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import REGISTRY
+from redis.connection import parse_url
 
 from gaia_site.problems import Problem
 from tests.broker import OwnRedis
 from tests.ingest.senders import app_key, metric, send_batch, stored_rows_of
 from tests.polling import until
+from tests.relay import RedisRelay
 from usability.ingest import stream
 from usability.ingest.copy import Encoded, ids_from
 from usability.ingest.endpoint import Ingest, _conninfo
@@ -332,6 +338,38 @@ async def test_publisher_that_is_never_idle_renews_a_lost_subscription(
     assert own_redis.client.client_kill_filter(_type="pubsub") == 1
     await until(is_subscribed_after_a_batch)
     await streamer.close()
+
+
+@pytest.mark.parametrize("is_ever_idle", [True, False])
+async def test_publisher_and_its_subscription_follow_a_failover_that_closes_no_connection(
+    own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch, is_ever_idle: bool
+) -> None:
+    monkeypatch.setattr(stream, "IDLE_CLOSE_S", 0.01 if is_ever_idle else 3600)
+    monkeypatch.setattr(stream, "PUBLISHER_KEPT_S", 3600 if is_ever_idle else 0.1)
+    row = (bytes(16), None, "moving", "maths", "keypress", 1.0, 0)
+    with closing(RedisRelay()) as address:
+        login = urlsplit(address.url).username or "default"
+        streamer = stream.Streamer(address.url)
+        with TemporaryDirectory() as folder:
+            new = OwnRedis(Path(folder))
+            new.start()
+
+            async def send_until_present_at(server: OwnRedis) -> None:
+                server.client.execute_command("ACL", "SETUSER", login, "on", "nopass", "~*", "&*", "+@all")
+                address._to = parse_url(server.url)
+                async with asyncio.timeout(20):
+                    while not (
+                        server.client.xlen(key_of(3)) and server.client.pubsub_numsub(stream.PUBLISHERS)[0][1]
+                    ):
+                        streamer.hand_over([Encoded([], range(0), {3: stream.packed([row])}, [])])
+                        await (streamer._task if is_ever_idle else asyncio.sleep(0.02))
+
+            try:
+                await send_until_present_at(own_redis)
+                await send_until_present_at(new)
+            finally:
+                await streamer.close()
+                new.stop()
 
 
 async def test_rows_stored_while_the_connection_closes_are_still_published(

@@ -9,10 +9,12 @@ import threading
 import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
+import redis
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, publish_rows
 
@@ -230,6 +232,23 @@ def test_stream_is_still_read_while_a_sweep_is_running(sweeping, own_redis, less
     sweeping.go_on()
     assert sweeping.read() == {sweeping.lost.id}
     assert sweeping.stream.settled > settled
+
+
+def test_reader_follows_the_address_once_a_sweep_finds_rows_that_the_stream_lacked(
+    sweeping, own_redis, lesson
+):
+    """The old primary stays connected and writable, so nothing fails."""
+    with closing(redis.Redis.from_url(f"{own_redis.url}?db=1")) as new_primary:
+        for connection in sweeping.stream._reader._client.connection_pool._available_connections:
+            connection.db = 1  # which, like a new address, only applies when it next connects
+        new_primary.set(sweeping.stream._reader._marker_key, "")  # replicated before the failover
+        sweeping.go_on()
+        assert sweeping.read() == {sweeping.lost.id}
+
+        streamed = lesson.does(33, "p2", "hint")
+        publish_rows(new_primary, [streamed], 1)
+
+    assert sweeping.read() == {streamed.id}
 
 
 def test_read_waits_for_the_running_sweep_when_the_next_is_due(sweeping):

@@ -28,7 +28,7 @@ import redis.asyncio
 from prometheus_client import Counter
 from redis.exceptions import OutOfMemoryError, RedisError
 
-from gaia_site.broker import ONCE_MORE
+from gaia_site.broker import ONCE_MORE, PUBLISHER_KEPT_S
 from usability.detection.observations import NO_METADATA, Observation, TypedMetadata, from_typed_metric
 from usability.stream_partition import PARTITIONS
 
@@ -159,6 +159,7 @@ class Streamer:
     def __init__(self, redis_url: str | None) -> None:
         self._url = redis_url
         self._origin = os.urandom(8)
+        self._own_channel = f"{PUBLISHERS}:{self._origin.hex()}"
         self._numbers: dict[int, int] = defaultdict(int)
         self._waiting: dict[int, list[Packed]] = defaultdict(list)
         self._waiting_rows = 0
@@ -221,14 +222,17 @@ class Streamer:
         return redis.asyncio.Redis.from_url(self._url, retry=ONCE_MORE).pubsub()
 
     async def _publish_until_idle(self) -> None:
-        """Publish the queue over one connection, and return once it stays empty so that no idle task remains."""
+        """Publish the queue, and return once it stays empty so that no idle task remains.
+
+        A busy connection is replaced too, because an old primary may go on accepting entries after a failover.
+        """
         while self._waiting:  # more rows may have arrived while the connection was closing
-            self._subscribed_s = -math.inf
+            self._subscribed_s, opened_s = -math.inf, time.monotonic()
             try:
                 async with self._client as client:
-                    while self._waiting:
-                        self._subscribe_if_due()
+                    while self._waiting and time.monotonic() - opened_s < PUBLISHER_KEPT_S:
                         await self._send(client)
+                        await self._subscribe_if_due(client)
                         await self._wait_for_rows()
             except (RedisError, OSError, TimeoutError) as error:
                 log.warning("stream_unavailable", extra={"error": type(error).__name__})
@@ -236,18 +240,24 @@ class Streamer:
                 await asyncio.sleep(PAUSE_S)
                 self._drop(*self._take())
 
-    def _subscribe_if_due(self) -> None:
+    async def _subscribe_if_due(self, client: redis.asyncio.Redis) -> None:
         is_due = time.monotonic() - self._subscribed_s >= SUBSCRIBE_EVERY_S
         if is_due and (self._subscribing is None or self._subscribing.done()):
             self._subscribed_s = time.monotonic()
-            self._subscribing = asyncio.create_task(self._subscribe(), name="ingest-subscribe")
+            # A demoted primary keeps a subscription and renews it, but readers count those of the new one.
+            async with asyncio.timeout(TIMEOUT_S):
+                [(_, own)] = await client.pubsub_numsub(self._own_channel)
+            self._subscribing = asyncio.create_task(self._subscribe(anew=not own), name="ingest-subscribe")
 
-    async def _subscribe(self) -> None:
-        """Subscribe, or renew a subscription that Redis has lost. A failure is left to the next renewal."""
+    async def _subscribe(self, *, anew: bool) -> None:
+        """Renew the subscription, on a new connection if `anew`. A failure is left to the next renewal."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                await self._subscription.subscribe(PUBLISHERS)
-                await self._subscription.get_message(timeout=None)  # the confirmation
+                if anew:
+                    await self._subscription.aclose()
+                for channel in (PUBLISHERS, self._own_channel):
+                    await self._subscription.subscribe(channel)
+                    await self._subscription.get_message(timeout=None)  # the confirmation
         except RedisError, OSError, TimeoutError:
             await self._subscription.aclose()
 

@@ -150,6 +150,11 @@ class StreamReader:
         except (RedisError, OSError) as error:
             self._handle_connection_loss(error)
 
+    def renew(self) -> None:
+        """Have the next read open a new connection, and go on from the same positions."""
+        if self._client is not None:
+            self._client.connection_pool.disconnect()
+
     def close(self) -> None:
         """Close the connection."""
         if self._client is not None:
@@ -382,6 +387,9 @@ class StoredStream:
             self._running_sweep = None
             rows = self._fetch_unseen(sweep.found.result(), classroom_ids, sweep.since)
             self.settled = sweep.until - SETTLE
+            if rows:
+                # They may have gone to a new primary. An old one that still accepts writes just looks idle.
+                self._reader.renew()
             return rows
         if is_due:
             assert self._sweeper is not None  # without one, `_read_from_table` does the sweep itself
