@@ -79,7 +79,12 @@ def _broker_answers() -> bool:
 @cache
 def _client_of(url: str) -> Redis:
     """Return a cached client. A new TLS connection loads all system certificates, and this endpoint is public."""
-    return Redis.from_url(url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S)
+    return Redis.from_url(
+        url,
+        retry=broker.FOLLOW_FAILOVER,
+        socket_timeout=PROBE_TIMEOUT_S,
+        socket_connect_timeout=PROBE_TIMEOUT_S,
+    )
 
 
 # urllib3 logs a warning for each concurrent probe beyond `maxsize`.

@@ -276,6 +276,24 @@ def test_readiness_fails_while_redis_accepts_no_writes(settings: Any, own_redis:
     assert health._broker_answers()
 
 
+def test_readiness_follows_a_redis_failover_at_the_first_probe(settings: Any, own_redis: OwnRedis) -> None:
+    with closing(RedisRelay()) as address:
+        new_primary, address._to = address._to, redis.connection.parse_url(own_redis.url)
+        login = new_primary.get("username", "default")
+        own_redis.client.execute_command("ACL", "SETUSER", login, "on", "nopass", "~*", "&*", "+@all")
+        settings.GAIA = replace(settings.GAIA, redis_url=address.url)
+        assert health._broker_answers()
+
+        own_redis.client.replicaof("127.0.0.1", 9)
+        assert not health._broker_answers()
+        own_redis.client.replicaof("NO", "ONE")
+        assert health._broker_answers()
+
+        own_redis.client.replicaof("127.0.0.1", 9)
+        address._to = new_primary
+        assert health._broker_answers()
+
+
 def test_readiness_fails_if_the_redis_user_has_no_channel_access(settings: Any, own_redis: OwnRedis) -> None:
     settings.GAIA = replace(settings.GAIA, redis_url=own_redis.url)
     own_redis.client.execute_command("ACL SETUSER default resetchannels")
