@@ -145,17 +145,8 @@ if GAIA.redis_url:
             },
         }
     }
-    CACHES = {
-        "default": {
-            "BACKEND": "django.core.cache.backends.redis.RedisCache",
-            "LOCATION": GAIA.redis_url,
-            "KEY_PREFIX": "gaia",
-            "OPTIONS": {"socket_timeout": 2, "socket_connect_timeout": 2},
-        }
-    }
 else:
     CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
-    CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
 
 # Overrides for the rate limits in gaia_site.api.throttling: policy name -> (quota, window_s).
 RATE_LIMITS: dict[str, tuple[int, int]] = {}
