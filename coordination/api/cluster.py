@@ -210,7 +210,6 @@ class Member(CoordinationEndpoint):
     def delete(self, request: Request, node_id: str) -> Response:
         """Remove the member and return the cluster's status."""
         self.only()
-        services.cluster_status().member(node_id)  # an unknown id is a 404 even without a leader
         return _cluster(self, 200, services.remove_member(node_id))
 
 
@@ -224,7 +223,8 @@ class Transfer(CoordinationEndpoint):
         summary="Transfer leadership",
         about=(
             "Makes another member the leader, for example before you restart the current one. Naming "
-            "the current leader changes nothing."
+            "the current leader changes nothing. Send `node_id` if you may retry: after a 503 with "
+            "`outcome: unknown`, a request without it can move leadership a second time, even back."
         ),
         request=TransferSerializer,
         answers={200: ClusterSerializer},
@@ -243,6 +243,7 @@ class Transfer(CoordinationEndpoint):
         self.only()
         body = self.body(TransferSerializer)
         cluster = services.cluster_status()
+        cluster.require_leader()
         node_id = body.get("node_id") or _best_follower(cluster)
         if node_id == cluster.leader:
             return _cluster(self, 200)

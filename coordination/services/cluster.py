@@ -20,6 +20,7 @@ from coordination.errors import (
     after_a_change,
 )
 from coordination.log.client import node_client
+from coordination.log.members import NAME_LENGTH_MAX
 from coordination.machine.fingerprint import Fingerprint, diverged_groups
 from coordination.projection import WATERMARK_LIVE_S, read_watermark, reserve_database
 from coordination.selectors import projected_revision
@@ -82,6 +83,11 @@ class ClusterStatus:
             if member.id == node_id:
                 return member
         raise NotFound("member", node_id)
+
+    def require_leader(self) -> None:
+        """Raise NotAvailable if no leader is known. `members` may then lack some, so it justifies no refusal."""
+        if not self.leader:
+            raise NotAvailable("no leader is known")
 
 
 NODE_ID_LENGTH_MAX = 64
@@ -198,6 +204,7 @@ def transfer_leadership(node_id: str) -> str:
     cannot take over.
     """
     status = cluster_status()
+    status.require_leader()
     member = status.member(node_id)
     try:
         node_client().transfer(node_id)
@@ -237,8 +244,11 @@ def remove_member(node_id: str) -> ClusterStatus:
     """Remove a member and return the new cluster status. A leader transfers leadership first.
 
     Raises RejectedError if the member is the only voter or too few of the others are reachable. Also raises
-    NotFound, NotAvailable or OutcomeUnknown.
+    NotAvailable, OutcomeUnknown or NotFound. Only the leader can tell that there is no such member: a status
+    also lacks one whose removal is not committed, and may never be.
     """
+    if len(node_id) > NAME_LENGTH_MAX:  # a node would not even read the request
+        raise NotFound("member", node_id)
     node_client().remove_member(node_id)
     return _status_where(lambda members: node_id not in members)
 

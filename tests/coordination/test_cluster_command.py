@@ -493,6 +493,31 @@ def test_outage_right_after_a_cluster_change_gives_an_unknown_outcome(
     assert answer.json()["outcome"] == "unknown"
 
 
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("DELETE", "members/n1", {}),
+        ("POST", "transfer-leadership", {"node_id": "n1"}),
+        ("POST", "transfer-leadership", {}),
+    ],
+)
+def test_member_that_a_node_without_a_leader_does_not_list_is_not_reported_as_gone(
+    fake_status, monkeypatch, admin_client, method, path, body
+):
+    """The node may have an empty directory, or hold a removal that is never committed."""
+    fake_status("candidate")
+    monkeypatch.setattr(node_client(), "remove_member", Mock(side_effect=NotAvailable("not the leader")))
+
+    answer = admin_client.generic(method, f"/api/v1/cluster/{path}", json.dumps(body), "application/json")
+
+    assert answer.status_code == 503
+    assert answer.json()["detail"].startswith("Nothing was changed")
+
+
+def test_removal_of_an_overlong_id_is_404(live_node, admin_client):
+    assert admin_client.delete(f"/api/v1/cluster/members/{'n' * 100_000}").status_code == 404
+
+
 def test_transfer_without_a_target_picks_a_reachable_follower(fake_status, monkeypatch, admin_client):
     fake_status("leader", ("follower", 600.0), ("follower", 0.1))
     monkeypatch.setattr(node_client(), "transfer", transfer := Mock())
