@@ -51,7 +51,8 @@ class KeysUnavailable(Problem):
     """A key cannot be checked, because the database is away and the cache has nothing recent enough."""
 
     def __init__(self) -> None:
-        super().__init__("overloaded", "Keys cannot be checked: the database is not available.")
+        detail = "Keys cannot be checked: the database is not available."
+        super().__init__("overloaded", detail, extra={"missing": ["database"]})
 
 
 @dataclass(frozen=True, slots=True)

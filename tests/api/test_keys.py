@@ -278,8 +278,9 @@ def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, 
     assert principal_of(secret).user == owner
 
     settings.GAIA = replace(settings.GAIA, key_stale_limit_ms=0)
-    with pytest.raises(Problem, match="cannot be checked"):
+    with pytest.raises(Problem, match="cannot be checked") as refused:
         principal_of(secret)
+    assert refused.value.as_json()["missing"] == ["database"]
 
 
 @pytest.mark.parametrize(
