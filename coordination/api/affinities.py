@@ -1,6 +1,7 @@
 """API endpoints for affinities, which score how well a session suits a lesson."""
 
 import uuid
+from datetime import UTC, datetime
 from typing import Any
 
 import django_filters
@@ -13,6 +14,7 @@ from coordination.api.endpoint import AGENTS, CoordinationEndpoint
 from coordination.api.fields import MomentField, SessionNameField, StrictFloatField, StrictUUIDField
 from coordination.api.sessions import check_lesson
 from coordination.models import SessionAffinity
+from coordination.services.submitting import unix_ms
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.rows import RowSerializer
 from gaia_site.api.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
@@ -59,6 +61,14 @@ class ScoreField(StrictFloatField):
         return round(score * 1000) / 1000
 
 
+class WindowBoundField(MomentField):
+    """A bound of the time window, rounded to milliseconds for the same reason."""
+
+    def to_internal_value(self, data: Any) -> datetime:
+        """Round after checking the range."""
+        return datetime.fromtimestamp(unix_ms(super().to_internal_value(data)) / 1000, UTC)
+
+
 class ChangedAffinitySerializer(StrictSerializer):
     """Changes to an affinity. Omitted fields keep their values."""
 
@@ -68,12 +78,12 @@ class ChangedAffinitySerializer(StrictSerializer):
     lesson_id = StrictUUIDField(
         required=False, allow_null=True, help_text="If sent, it must be the affinity's lesson."
     )
-    time_window_start = MomentField(
+    time_window_start = WindowBoundField(
         required=False,
         allow_null=True,
         help_text="The affinity has no effect before this time. Null for no limit.",
     )
-    time_window_end = MomentField(
+    time_window_end = WindowBoundField(
         required=False,
         allow_null=True,
         help_text="The affinity has no effect from this time on. Null for no limit.",

@@ -1033,6 +1033,18 @@ def test_affinity_is_created_read_patched_listed_and_deleted(site, name):
     is_problem(site.agent("GET", f"{address}?min_index={gone.index}"), 404, "not-found")
 
 
+def test_affinity_window_is_echoed_as_it_is_stored(site, name):
+    body = {"session_name": site.session(name("s"))["session_name"]}
+
+    made = site.agent("POST", "affinities", body | {"time_window_start": "2099-01-01T00:00:00.123456Z"})
+    address = f"affinities/{made.json()['id']}"
+    changed = site.agent("PATCH", address, {"time_window_end": "2099-01-01T00:00:01.999999Z"})
+
+    seen = site.agent("GET", f"{address}?min_index={changed.index}").json()
+    assert made.json()["time_window_start"] == seen["time_window_start"]
+    assert changed.json()["time_window_end"] == seen["time_window_end"]
+
+
 def test_affinity_is_patched_and_deleted_by_its_session_and_lesson(site, name):
     general = {"session_name": site.session(name("s"))["session_name"]}
     pair = general | {"lesson_id": site.agent("POST", "lessons", {"title": "A"}).json()["id"]}
