@@ -1825,6 +1825,32 @@ def test_delta_with_future_dates_reports_when_a_bulk_import_is_needed(run: Any, 
     assert "ends on 2099-02-01. Import a bulk file on that day" in out.getvalue()
 
 
+@pytest.mark.parametrize(
+    "row",
+    ["nowhere,u1,student,2099-01-01,", "c2,u2,student,2099-01-01,", "c2,u1,student,2099-01-01,2020-01-01"],
+    ids=["unknown class", "deleted user", "over"],
+)
+def test_enrollment_that_cannot_begin_does_not_hide_the_day_for_a_bulk_import(run: Any, row: str) -> None:
+    run(zipped(BULK))
+    delta = {
+        "users": BULK["users"].partition("\n")[0] + f"\nu2,tobedeleted,{NOW},true,x12,Bartek,Wolski,,o1\n",
+        "enrollments": "sourcedId,status,dateLastModified,classSourcedId,userSourcedId,role,beginDate,endDate\n"
+        f"e8,active,{NOW},{row}\ne9,active,{NOW},c1,u3,student,2099-03-01,\n",
+    }
+
+    assert run(zipped(delta, "delta"))["bulk_needed_on"] == "2099-03-01"
+
+
+@pytest.mark.parametrize("role", ["student", "teacher"])
+def test_future_enrollment_of_a_user_that_a_bulk_file_lacks_is_an_orphan(run: Any, role: str) -> None:
+    told = run(
+        zipped(BULK | {"enrollments": BULK["enrollments"] + f"e6,,,c1,o1,nobody,{role},,2099-01-01,\n"})
+    )
+
+    assert [row["sourced_id"] for row in told["orphans"]] == ["e6"]
+    assert "e6" not in [row["sourced_id"] for row in told["skipped"]]
+
+
 def test_enrollment_begins_on_its_date_in_the_schools_time_zone(run: Any, written: Any) -> None:
     run(zipped(edited("enrollments", "e1,,,c1,o1,u1,student,,,\n", "")))
     School.objects.update(time_zone="Pacific/Auckland")

@@ -3,6 +3,7 @@
 import datetime as dt
 from collections.abc import Iterable
 
+from usability.models import Student
 from usability.roster.parse import Enrolled
 from usability.roster.planner.draft import PUPIL_ROLES, TEACHER_ROLES, Draft, is_past
 
@@ -12,7 +13,7 @@ OTHER_ROLES = frozenset({"administrator", "proctor", "guardian", "parent", "rela
 
 def current_enrollments(draft: Draft) -> list[Enrolled]:
     """Return the enrollments that are in effect today in active classes, and report why others are not."""
-    current = []
+    current, unknown = [], _unknown_users(draft)
     for row in draft.roster.enrollments.rows.values():
         if row.is_deleted:
             continue
@@ -33,7 +34,10 @@ def current_enrollments(draft: Draft) -> list[Enrolled]:
             if user is not None and user.is_deleted:
                 draft.skip("enrollments.csv", row, f"the user {row.user} is deleted")
             elif (begin := draft.begin_of(row)) and begin > today:
-                draft.skip("enrollments.csv", row, f"begins on {begin}")
+                if row.user in unknown:
+                    draft.report_orphan("enrollments.csv", row, f"no user has the sourcedId {row.user}")
+                else:
+                    draft.skip("enrollments.csv", row, f"begins on {begin}")
             else:
                 current.append(row)
         elif row.classroom in draft.gone_classes:
@@ -47,9 +51,24 @@ def current_enrollments(draft: Draft) -> list[Enrolled]:
     return current
 
 
+def _unknown_users(draft: Draft) -> set[str]:
+    """Return the enrolled sourcedIds that are neither in a bulk users.csv nor a stored student's.
+
+    A delta proves nothing, because a user whose first class begins later is not stored.
+    """
+    users = draft.roster.users
+    unlisted = {row.user for row in draft.roster.enrollments.rows.values()} - users.rows.keys()
+    if users.mode != "bulk" or not unlisted:
+        return set()
+    return unlisted - set(
+        Student.objects.filter(sourced_id__any=unlisted).values_list("sourced_id", flat=True)
+    )
+
+
 def future_dates(draft: Draft) -> Iterable[dt.date]:
-    """Yield the days after today on which an enrollment begins or ends."""
+    """Yield the days after today on which an enrollment begins or ends, if it can be in effect at all."""
     for row in draft.roster.enrollments.rows.values():
-        if not row.is_deleted and row.role in PUPIL_ROLES | TEACHER_ROLES:
-            today = draft.today_in(row.classroom)
+        user, today = draft.roster.users.rows.get(row.user), draft.today_in(row.classroom)
+        is_over = row.is_deleted or (user is not None and user.is_deleted) or is_past(row.end_date, today)
+        if not is_over and row.role in PUPIL_ROLES | TEACHER_ROLES and row.classroom in draft.live_classes:
             yield from (day for day in (draft.begin_of(row), row.end_date) if day and day > today)
