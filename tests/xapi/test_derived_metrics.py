@@ -1,5 +1,6 @@
 """Translation of xAPI statements and Caliper events into metrics and alerts, without any typed text."""
 
+import base64
 import datetime as dt
 import json
 import logging
@@ -261,6 +262,20 @@ def test_with_the_lrs_disabled_a_statement_resent_in_another_batch_counts_once(
         posted("xapi/statements", queue, secret)
 
     assert sorted(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["ada", "ben", "cem"]
+
+
+@pytest.mark.django_db
+@pytest.mark.usefixtures("without_store")
+def test_with_the_lrs_disabled_only_a_post_with_a_bearer_key_works_and_ids_never_conflict(
+    key: Callable[..., str],
+) -> None:
+    secret, same = key(), str(uuid.uuid4())
+    basic = "Basic " + base64.b64encode(f"lms:{secret}".encode()).decode()
+
+    assert posted("xapi/statements", statement(), secret, Authorization=basic).status_code == 401
+    assert Client().put("/api/v1/usability/xapi/statements").status_code == 405
+    answers = [posted("xapi/statements", statement(name, id=same), secret) for name in ("ada", "ben")]
+    assert [answer.headers["X-Gaia-Metrics"] for answer in answers] == ["stored=1", "stored=0"]
 
 
 def posted(path: str, body: Any, secret: str, **headers: str) -> Any:

@@ -85,7 +85,8 @@ class XapiStatements(StandardEndpoint):
             "The `X-Gaia-Metrics` response header says how many statements became metrics, and why "
             "any others did not.\n\n"
             "The full learning record store is at `/xapi/`. Its `GET` and `PUT` of statements, and "
-            "HTTP Basic authentication, also work at this path."
+            "HTTP Basic authentication, also work at this path. With `XAPI_LRS_ENABLED=false` none of these exist: "
+            "only the metrics are kept, and an id that was seen in the last 48 hours is skipped, never a 409."
         ),
         request={"application/json": OpenApiTypes.ANY, "multipart/mixed": OpenApiTypes.BINARY},
         answers={
