@@ -43,6 +43,16 @@ def test_first_teacher_on_the_way_stays_the_helper(alice, bob, raised, now):
     assert stored(alert).helping_by == alice
 
 
+def test_on_my_way_to_an_expired_alert_is_a_conflict_unless_it_is_a_repeat(alice, bob, raised, now):
+    alert = services.on_my_way(raised().pk, who=alice, now=now)
+    type(alert).objects.filter(pk=alert.pk).update(state="expired", closed_at=now)
+
+    assert services.on_my_way(alert.pk, who=alice).state == "expired"
+    assert alert.steps.count() == 1
+    with pytest.raises(Conflict):
+        services.on_my_way(alert.pk, who=bob)
+
+
 def test_second_acknowledgement_stores_its_note_but_keeps_the_first_teacher(alice, bob, raised):
     alert = raised()
     services.acknowledge_alert(alert.pk, who=alice)

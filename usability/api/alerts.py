@@ -291,7 +291,7 @@ class OnMyWay(AlertStep):
         about=(
             "Records that you are on your way to the pupil. The alert becomes `helping`, which "
             "co-teachers see, and a help request becomes `coming`. The first teacher to do this stays "
-            "the helper."
+            "the helper. If you repeat it after the alert has ended by itself, you get 200 with the closed alert."
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
