@@ -22,7 +22,7 @@ def check_reachable(database_url: str | None, redis_url: str | None) -> None:
                 redis_url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S
             ) as client:
                 broker.check_writable(client)
-        except redis.RedisError as error:
+        except (redis.RedisError, ValueError) as error:  # a malformed host name raises ValueError
             raise _not_reached("REDIS_URL", "Redis", error) from error
 
 

@@ -493,6 +493,7 @@ def test_up_rejects_an_invalid_setting_before_starting_anything(data: Path, up: 
         ("GAIA_DATA_DIR", "/proc/gaia", "Choose a folder that this user can write to."),
         ("DATABASE_URL", "postgresql://gaia:a-password@127.0.0.1:9/gaia", "to have `up` start its own"),
         ("REDIS_URL", "redis://:a-password@127.0.0.1:9/0", "to have `up` start its own"),
+        ("REDIS_URL", "redis://:a-password@broker..example/0", "to have `up` start its own"),
         ("HOST", "192.0.2.1", "HOST=127.0.0.1 serves only this machine"),
         ("HOST", "no-such-host.invalid", "HOST=127.0.0.1 serves only this machine"),
     ],
