@@ -49,7 +49,7 @@ class LayerParser(DefaultParser):  # type: ignore[misc, valid-type]
 
     @classmethod
     def renew_subscribers(cls) -> None:
-        """Have this process's subscribers reconnect, since the address may lead to another server by now."""
+        """Have this process's channel layer reconnect, since the address may lead to another server by now."""
         cls._outdated_before_s = time.monotonic()
 
     def on_connect(self, connection: Any) -> None:
@@ -58,14 +58,14 @@ class LayerParser(DefaultParser):  # type: ignore[misc, valid-type]
         self._opened_s = time.monotonic()
 
     async def can_read(self) -> Any:
-        """Have the pool, which asks this before each use, replace a connection older than `PUBLISHER_KEPT_S`."""
-        if time.monotonic() - self._opened_s > PUBLISHER_KEPT_S:
+        """Have the pool, which asks this before each use, replace a connection that is too old or outdated."""
+        if self._opened_s < max(time.monotonic() - PUBLISHER_KEPT_S, self._outdated_before_s):
             raise Ended("the address may lead to another server by now")
         return await super().can_read()
 
     async def read_response(self, *args: Any, **kwargs: Any) -> Any:
         """Read one response. The caller's timeout arrives as a cancellation, so a TimeoutError is the kernel's."""
-        if kwargs.get("push_request") and self._opened_s < self._outdated_before_s:
+        if self._opened_s < self._outdated_before_s:  # with `protocol=2`, nothing marks a subscriber's reads
             raise Ended("the address may lead to another server by now")
         try:
             response = await super().read_response(*args, **kwargs)

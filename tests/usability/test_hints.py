@@ -163,8 +163,9 @@ async def test_hints_move_to_the_new_primary_while_the_old_one_still_accepts_the
         await get_channel_layer().flush()
 
 
+@pytest.mark.parametrize("query", ["", "?protocol=2"])
 async def test_subscriber_moves_to_the_new_primary_if_the_old_one_passes_nothing_on(
-    settings: Any, own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+    settings: Any, own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch, query: str
 ) -> None:
     monkeypatch.setattr(push, "PROBE_EVERY_S", 0.05)
     monkeypatch.setattr(broker, "PUBLISHER_KEPT_S", 0.2)
@@ -172,7 +173,7 @@ async def test_subscriber_moves_to_the_new_primary_if_the_old_one_passes_nothing
         new_primary, address._to = address._to, parse_url(own_redis.url)
         login = new_primary.get("username", "default")
         own_redis.client.execute_command("ACL", "SETUSER", login, "on", "nopass", "&*", "+@all")
-        use_redis_at(address.url, settings)
+        use_redis_at(address.url + query, settings)
         subscriber = push.HintSubscriber(lambda _: None)
         await until_subscribed(own_redis)
 
