@@ -194,3 +194,18 @@ def test_quick_retries_are_guesses_although_the_duration_of_h5p_runs_on() -> Non
 @pytest.mark.parametrize("gap_s", [0.01, 0.3, 2])
 def test_slow_answers_that_arrive_in_quick_succession_are_not_guesses(gap_s: float) -> None:
     assert not is_guessing(*((20 + place * gap_s, 15) for place in range(5)))
+
+
+def test_tasks_of_one_page_that_are_filled_in_first_and_then_checked_are_not_guesses() -> None:
+    """Their durations all run from when the page was loaded."""
+    checks = [
+        sent(
+            at_s,
+            "answered",
+            object={"id": f"https://maths.example/task/{at_s}"},
+            result={"success": mark == "+", "duration": f"PT{at_s}S"},
+        )
+        for at_s, mark in zip(range(180, 190, 2), "+----", strict=True)
+    ]
+
+    assert interruptions(*checks, until_s=220) == ["4 wrong answers in a row"]

@@ -2,7 +2,7 @@
 
 Rule: at least `wrong` (3) of the last `clip` (5) answers are wrong and took less than `fast_s` (5 s). The
 time is the app's `duration_ms`, else the time since the student's previous answer. The latter also
-applies if the duration runs from the same moment as the previous answer's, as H5P's does over retries. Four make
+applies to a retry of the same item whose duration runs on from the previous answer's, as in H5P. Four make
 the signal strong. It is cleared when fewer than `wrong` - 1 of them remain in the clip, or after `forget_s`
 (300 s) without an answer.
 Source: the clips of five actions and the 5 s limit of the gaming detector of Paquette, de Carvalho and Baker
@@ -156,7 +156,7 @@ def _took_ms(state: RapidGuessState, observation: Observation) -> float:
     has_gap = state.last_ms and gap_ms >= TOGETHER_MS
     if observation.duration_ms is None:
         return gap_ms if has_gap else float("inf")
-    if has_gap and state.last_duration_ms:
+    if has_gap and state.last_duration_ms and observation.item == state.run.item:
         grown_ms = observation.duration_ms - state.last_duration_ms
         if abs(grown_ms - gap_ms) <= min(SAME_START_MS, gap_ms / 2):  # the app's clock was not restarted
             return gap_ms
