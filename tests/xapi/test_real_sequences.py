@@ -154,13 +154,14 @@ def test_pupil_who_is_stuck_on_the_last_task_of_an_h5p_column_is_reported() -> N
     assert [one.split(" on ")[0] for one in interruptions(*tries, until_s=90)] == ["3 wrong answers in a row"]
 
 
-def next_question(at_s: float) -> Timed:
+def next_question(at_s: float, number: int = 2) -> Timed:
     """Return what a question in an H5P Question Set sends when it is first shown."""
     activities = {
         "category": [{"id": "http://h5p.org/libraries/H5P.MultiChoice-1.16"}],
         "parent": [{"id": "https://maths.example/set"}],
     }
-    return sent(at_s, "attempted", context={"contextActivities": activities})
+    extensions = {"http://id.tincanapi.com/extension/ending-point": number}
+    return sent(at_s, "attempted", context={"contextActivities": activities, "extensions": extensions})
 
 
 def test_pupil_who_reads_the_next_h5p_question_has_not_stopped_after_a_wrong_answer() -> None:
@@ -175,6 +176,10 @@ def test_pupil_who_never_answers_the_next_h5p_question_is_idle() -> None:
 
 def test_pupil_who_reads_a_page_with_an_h5p_task_on_it_is_not_idle() -> None:
     assert interruptions(sent(1, "attempted", by="MultiChoice"), until_s=600) == []
+
+
+def test_pupil_who_reads_a_page_with_an_h5p_question_set_on_it_is_not_idle() -> None:
+    assert interruptions(sent(1, "attempted", by="QuestionSet"), next_question(1, 1), until_s=600) == []
 
 
 def is_guessing(*answers: tuple[float, float]) -> bool:

@@ -43,6 +43,9 @@ A task of ten blanks is one answer, so demanding full marks would report a pupil
 """
 
 _SKILL_TYPES = frozenset({"objective", "skill", "competency"})
+_PLACE_IN_SET = (
+    "http://id.tincanapi.com/extension/ending-point"  # where H5P gives the question's or slide's number
+)
 
 
 def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
@@ -101,11 +104,14 @@ def _attempt(statement: dict[str, Any]) -> MetricParts | LeftOut:
     """Translate "attempted", which is an answer only if `result.success` is set.
 
     Courses also send this verb when they start, sometimes with the score so far. H5P sends it when a set shows
-    its next question, and without a parent when a page has loaded, even if the task is far down that page.
+    its next question. A task without a parent and a set's first question send it when the page has loaded, even if
+    they are far down that page.
     """
     if "success" in statement.get("result", {}):
         return _answer(statement)
-    if _is_from_h5p(statement) and statement["context"]["contextActivities"].get("parent"):
+    context = statement.get("context", {})
+    is_first = context.get("extensions", {}).get(_PLACE_IN_SET) == 1
+    if _is_from_h5p(statement) and context["contextActivities"].get("parent") and not is_first:
         return "navigation", 1.0, {}
     return LeftOut("no_success", "this verb counts as an answer only with result.success")
 
