@@ -1,7 +1,7 @@
 """Translation of an xAPI statement into one metric, or the reason why it yields none.
 
 A verb is identified by the last part of its IRI, whichever vocabulary it comes from. `result.response`,
-names, descriptions and extensions are never read.
+names and descriptions are never read. Of the extensions, only `_PLACE_IN_SET` is, and its value is not kept.
 """
 
 from collections.abc import Callable
@@ -43,9 +43,8 @@ A task of ten blanks is one answer, so demanding full marks would report a pupil
 """
 
 _SKILL_TYPES = frozenset({"objective", "skill", "competency"})
-_PLACE_IN_SET = (
-    "http://id.tincanapi.com/extension/ending-point"  # where H5P gives the question's or slide's number
-)
+# The extension in which H5P gives the number of the question or slide.
+_PLACE_IN_SET = "http://id.tincanapi.com/extension/ending-point"
 
 
 def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
