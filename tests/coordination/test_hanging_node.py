@@ -85,6 +85,16 @@ def followers(cluster: Cluster) -> list[NodeProcess]:
     return [node for node in cluster.nodes if node is not leader]
 
 
+def wait_until_able_to_lead(cluster: Cluster, node: NodeProcess) -> None:
+    """Wait until the leader is connected to `node`. One that has just been resumed can know the leader before that."""
+
+    def is_connected() -> bool:
+        members = cluster.client(cluster.leader()).status()["members"]
+        return any(one["id"] == node.node_id and one["data_version"] is not None for one in members)
+
+    eventually(is_connected, f"the leader to be connected to {node.node_id}")
+
+
 def preferring(cluster: Cluster, first: NodeProcess) -> list[str]:
     return [first.url, *(node.url for node in cluster.nodes if node is not first)]
 
@@ -268,6 +278,7 @@ async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, mo
 
     async with async_client_of(preferring(cluster, node)) as client:
         await submit_until_at_the_leader(client)
+        wait_until_able_to_lead(cluster, successor)
         cluster.client().transfer(successor.node_id)
         leader_id = await submit_until_at_the_leader(client)
         with fault(next(one for one in cluster.nodes if one.node_id == leader_id)):
@@ -295,6 +306,7 @@ async def test_client_searches_for_no_leader_for_a_while_after_one_has_failed(cl
         with hanging(failed):
             await client.submit([wish()])
         eventually(lambda: cluster.client(failed).status()["leader"] not in ("", leader_id), "it to follow")
+        wait_until_able_to_lead(cluster, failed)
         cluster.client().transfer(leader_id)  # the node in use is now a follower, which prompts a search
         for _ in range(50):
             await client.submit([wish()])
@@ -356,6 +368,7 @@ def test_membership_changes_succeed_while_the_first_node_hangs(cluster):
 def test_leadership_transfer_is_not_delayed_by_a_hung_first_node(cluster):
     cluster.wait_until_ready()
     node, next_leader = followers(cluster)
+    wait_until_able_to_lead(cluster, next_leader)
     client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
 
     with hanging(node):
