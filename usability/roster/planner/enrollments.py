@@ -57,8 +57,10 @@ def _unknown_users(draft: Draft) -> set[str]:
     A delta proves nothing, because a user whose first class begins later is not stored.
     """
     users = draft.roster.users
+    if users.mode != "bulk":
+        return set()
     unlisted = {row.user for row in draft.roster.enrollments.rows.values()} - users.rows.keys()
-    if users.mode != "bulk" or not unlisted:
+    if not unlisted:
         return set()
     return unlisted - set(
         Student.objects.filter(sourced_id__any=unlisted).values_list("sourced_id", flat=True)
