@@ -48,7 +48,7 @@ class LayerParser(DefaultParser):  # type: ignore[misc, valid-type]
     _outdated_before_s = float("-inf")
 
     @classmethod
-    def renew_subscribers(cls) -> None:
+    def renew_connections(cls) -> None:
         """Have this process's channel layer reconnect, since the address may lead to another server by now."""
         cls._outdated_before_s = time.monotonic()
 

@@ -120,7 +120,7 @@ class HintSubscriber:
                 # No command need have failed: a replica accepts a hint, but does not pass it to its primary.
                 losses.warn()
                 if self._missed_probes % RENEW_AFTER_PROBES == 0:
-                    LayerParser.renew_subscribers()
+                    LayerParser.renew_connections()
             if self._joined.is_set():
                 with suppress(OSError, RedisError):
                     # The in-memory layer expires group members after a day. With Redis, adding a member again
