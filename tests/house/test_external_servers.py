@@ -332,10 +332,14 @@ def test_unescaped_url_password_is_rejected_without_being_shown(
 ) -> None:
     monkeypatch.setenv(name, url)
 
-    with pytest.raises(SettingError, match=f"{name} .* percent-encoded") as refusal:
-        env.load(tmp_path)
+    assert "hush" not in traceback_of_refusal(tmp_path, match=f"{name} .* percent-encoded")
 
-    assert "hush" not in "".join(traceback.format_exception(refusal.value))
+
+def traceback_of_refusal(folder: Path, *, match: str) -> str:
+    """Load the settings, which must fail with this message, and return all that the failure would print."""
+    with pytest.raises(SettingError, match=match) as refusal:
+        env.load(folder)
+    return "".join(traceback.format_exception(refusal.value))
 
 
 @pytest.mark.parametrize(
@@ -357,10 +361,7 @@ def test_redis_url_with_an_option_that_would_break_a_client_is_rejected(
 ) -> None:
     monkeypatch.setenv("REDIS_URL", url)
 
-    with pytest.raises(SettingError, match=r"REDIS_URL .* options") as refusal:
-        env.load(tmp_path)
-
-    assert "hush" not in "".join(traceback.format_exception(refusal.value))
+    assert "hush" not in traceback_of_refusal(tmp_path, match=r"REDIS_URL .* options")
 
 
 @pytest.mark.parametrize(
